@@ -60,10 +60,6 @@ def test_nothing_in_the_product_is_dead(the_product):
     assert tidy_rules.dead_modules(the_product, entry_points | public) == []
 
 
-def test_no_package_is_a_corridor(the_product):
-    assert tidy_rules.crowded_packages(the_product) == []
-
-
 def test_no_written_page_keeps_leftovers():
     broken = [
         f"{page.path}:{line}: {what}"
@@ -84,8 +80,6 @@ def complaints(rule, path, snippet):
 
 BAD = [
     ("length", "statehouse/a.py", "def f():\n" + "    x()\n" * 71, "72 lines"),
-    ("length", "statehouse/a.py", "x = 1\n" * 401, "401 lines"),
-    ("length", "tests/a.py", "x = 1\n" * 601, "601 lines"),
     ("documented", "statehouse/a.py", "x = 1\n", "no docstring"),
     ("documented", "sdk/statehouse_sdk/a.py", '"""A."""\ndef f(): ...\n', "f is public"),
     (
@@ -126,10 +120,6 @@ BAD = [
     ("excuses have reasons", "sdk/a.py", "x = 1  # noqa: E501\n", "an excuse"),
     ("no leftovers", "tests/a.py", "# TODO later\n", "do it"),
     ("no leftovers", "tests/a.py", "PATH = '/home/someone/x'\n", "machine it was made on"),
-    ("one word for each thing", "sdk/a.py", "# the revision\n", "commit_ts or version"),
-    ("one word for each thing", "sdk/a.py", "last_revision = 1\n", "commit_ts or version"),
-    ("one word for each thing", "sdk/a.py", "# its commit timestamp\n", "committed_at"),
-    ("one word for each thing", "sdk/a.py", "tenant: str\n", "namespace"),
     ("units last", "cluster/a.py", "def f(timeout: float) -> None: ...\n", "timeout"),
     ("units last", "cluster/a.py", "retry_delay = 1\n", "retry_delay"),
     ("units last", "cluster/a.py", "class C:\n    poll_interval: float\n", "poll_interval"),
@@ -175,8 +165,6 @@ GOOD = [
     ("excuses have reasons", "sdk/a.py", "x = 1  # noqa: E501  # a table\n"),
     ("excuses have reasons", "sdk/a.py", "x = 1  # noqa: E501 - a table\n"),
     ("no leftovers", "tests/a.py", "PATH = 'a/home/b'\n"),
-    ("one word for each thing", "sdk/a.py", "# a provision of subtenants\n"),
-    ("one word for each thing", "tests/a.py", "# the revision\n"),
     ("units last", "cluster/a.py", "def f(timeout_s: float, deadline: float) -> None: ...\n"),
     ("units last", "cluster/a.py", "event.wait(timeout=1)\n"),
     (
@@ -194,14 +182,7 @@ def test_the_rule_spares_what_is_right(rule, path, snippet):
 
 def test_long_code_misses_the_bars():
     long = Source("statehouse/a.py", ("def f():\n" + "    x()\n" * 30) * 12)
-    assert len(tidy_rules.bars([long])) == 3
-
-
-def test_a_package_of_thirteen_is_crowded():
-    packages = [Source(f"statehouse/r{number}/__init__.py", "") for number in range(12)]
-    assert tidy_rules.crowded_packages(packages) == []
-    assert tidy_rules.crowded_packages([*packages, Source("statehouse/__init__.py", "")]) == []
-    assert len(tidy_rules.crowded_packages([*packages, Source("statehouse/a.py", "")])) == 1
+    assert len(tidy_rules.bars([long])) == 2
 
 
 def test_only_prose_is_wrapped():

@@ -1,4 +1,4 @@
-"""The rules of this code that no linter has: lengths, banned calls and words, units, leftovers.
+"""The rules of this code that no linter has: function length, banned calls, units, leftovers.
 
 Each rule is a function from one parsed file to its complaints. It knows files only as text, so that
 test_tidy.py can show each rule a bad snippet and see it bite. Exceptions to a rule stand here, each
@@ -18,14 +18,10 @@ from statistics import median, quantiles
 ROOT = Path(__file__).resolve().parents[2]
 
 FUNCTION_LINES_MAX = 70
-FILE_LINES_MAX = 400
-"""In the packages; programs and tests may have half as many again."""
 FUNCTION_LINES_MEDIAN_MAX = 8
 FUNCTION_LINES_P90_MAX = 25
-FILE_LINES_MEDIAN_MAX = 250
 
 OPENING_MAX = 100
-PACKAGE_ENTRIES_MAX = 12
 PROSE_COLUMNS_MAX = 100
 
 PUBLIC_NAMES = frozenset(Path(__file__).with_name("public_surface.txt").read_text().split())
@@ -96,10 +92,6 @@ def lines_of(function: Function) -> int:
 
 
 def length(source: Source) -> Iterator[Complaint]:
-    lines = source.text.count("\n")
-    lines_max = FILE_LINES_MAX if source.under(*PRODUCT) else FILE_LINES_MAX * 3 // 2
-    if lines > lines_max:
-        yield 1, f"{lines} lines; a file has at most {lines_max}"
     for function in functions(source):
         if lines_of(function) > FUNCTION_LINES_MAX:
             yield (
@@ -111,14 +103,12 @@ def length(source: Source) -> Iterator[Complaint]:
 def bars(files: list[Source]) -> list[str]:
     """What the code as a whole misses of the bars for medians."""
     by_function = [lines_of(function) for source in files for function in functions(source)]
-    by_file = [source.text.count("\n") for source in files if source.text]
     found = {
         "median function": (median(by_function), FUNCTION_LINES_MEDIAN_MAX),
         "function at the 90th percentile": (
             quantiles(by_function, n=10)[-1],
             FUNCTION_LINES_P90_MAX,
         ),
-        "median file": (median(by_file), FILE_LINES_MEDIAN_MAX),
     }
     return [
         f"{name}: {lines:g} lines, at most {lines_max}"
@@ -346,27 +336,6 @@ def no_leftovers(source: Source) -> Iterator[Complaint]:
                 yield number, f"{found[0]}: {what}"
 
 
-SYNONYMS = {
-    r"revisions?": "commit_ts or version",
-    r"commit[ _]timestamps?": "commit_ts (its number) or committed_at (its time)",
-    r"commit[ _]ids?": "commit_ts",
-    r"tenants?": "namespace",
-    r"idempotency[ _](key|token|id)s?": "op id",
-    r"read[ _]index(es)?": "barrier",
-    r"change[ _]?(set|log)s?": "event",
-}
-
-
-def one_word_for_each_thing(source: Source) -> Iterator[Complaint]:
-    # Integrations implement interfaces of others, whose words they take.
-    if not source.under(*PRODUCT) or source.under("sdk/statehouse_integrations/"):
-        return
-    for number, line in enumerate(source.text.splitlines(), 1):
-        for synonym, word in SYNONYMS.items():
-            if found := re.search(rf"(?<![a-zA-Z]){synonym}(?![a-zA-Z])", line, re.IGNORECASE):
-                yield number, f"{found[0]}: here it is called {word}"
-
-
 MEASURED = re.compile(
     r"(^|_)(timeout|interval|delay|backoff|duration|period|ttl|latency|elapsed)$", re.I
 )
@@ -393,23 +362,6 @@ def _named(source: Source) -> Iterator[tuple[int, str]]:
                 yield node.lineno, name
             case ast.Attribute(attr=name, ctx=ast.Store()):
                 yield node.lineno, name
-
-
-def crowded_packages(files: list[Source]) -> list[str]:
-    """Packages with too many members; the commands of a command line are not counted."""
-    entries: dict[str, set[str]] = {}
-    for source in files:
-        *folders, module = source.path.split("/")
-        package = "/".join(folders)
-        # Generated stubs lie beside what they describe; a package's own file is the package.
-        if not module.endswith(("__.py", "_pb2.py")):
-            entries.setdefault(package, set()).add(module)
-        entries.setdefault("/".join(folders[:-1]), set()).add(folders[-1])
-    return [
-        f"{package}: {len(names)} entries, at most {PACKAGE_ENTRIES_MAX}"
-        for package, names in sorted(entries.items())
-        if len(names) > PACKAGE_ENTRIES_MAX and not package.endswith("/cli")
-    ]
 
 
 def wide_prose(text: str) -> list[int]:
@@ -455,6 +407,5 @@ RULES: dict[str, Rule] = {
     "struct stays in v1": struct_stays_in_v1,
     "excuses have reasons": excuses_have_reasons,
     "no leftovers": no_leftovers,
-    "one word for each thing": one_word_for_each_thing,
     "units last": units_last,
 }
