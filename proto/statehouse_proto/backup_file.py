@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FORMAT: Final = 1
 STORE_FORMAT: Final = 4
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 6
 """What this release restores at most: the format of a database, and its feature level."""
 _KIND: Final = "statehouse backup"
 _MANIFEST: Final = "backup.json"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from statehouse.core.model import Transaction
 
 
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 6
 """The highest feature level that this program knows."""
 
 LEVEL_MIN: Final = 2
