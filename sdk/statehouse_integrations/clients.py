@@ -27,6 +27,35 @@ A `Statehouse` has made the call by then; what an `AsyncStatehouse` returned is 
 """
 
 
+def run(steps: Plan[Result]) -> Result:
+    """Runs a plan that was given a `Statehouse`, and returns its result."""
+    answer = None
+    while True:
+        try:
+            call = steps.send(answer)
+        except StopIteration as end:
+            result: Result = end.value
+            return result
+        answer = list(call) if isinstance(call, Iterator) else call
+
+
+async def arun(steps: Plan[Result]) -> Result:
+    """Runs a plan that was given an `AsyncStatehouse`, and returns its result."""
+    resume: Callable[[], Any] = partial(next, steps)
+    while True:
+        try:
+            call = resume()
+        except StopIteration as end:
+            result: Result = end.value
+            return result
+        try:
+            answer = await (_collected(call) if isinstance(call, AsyncIterator) else call)
+        except Exception as error:
+            resume = partial(steps.throw, error)
+        else:
+            resume = partial(steps.send, answer)
+
+
 class Clients:
     """One `Statehouse` for all threads, and an `AsyncStatehouse` for each event loop.
 
@@ -70,32 +99,11 @@ class Clients:
 
     def run(self, plan: Callable[..., Plan[Result]], *arguments: Any) -> Result:
         """Runs ``plan(client, *arguments)`` and returns its result."""
-        steps = plan(self.blocking, *arguments)
-        answer = None
-        while True:
-            try:
-                call = steps.send(answer)
-            except StopIteration as end:
-                result: Result = end.value
-                return result
-            answer = list(call) if isinstance(call, Iterator) else call
+        return run(plan(self.blocking, *arguments))
 
     async def arun(self, plan: Callable[..., Plan[Result]], *arguments: Any) -> Result:
         """Runs the plan as `run` does, on the running event loop."""
-        steps = plan(self.awaiting, *arguments)
-        resume: Callable[[], Any] = partial(next, steps)
-        while True:
-            try:
-                call = resume()
-            except StopIteration as end:
-                result: Result = end.value
-                return result
-            try:
-                answer = await (_collected(call) if isinstance(call, AsyncIterator) else call)
-            except Exception as error:
-                resume = partial(steps.throw, error)
-            else:
-                resume = partial(steps.send, answer)
+        return await arun(plan(self.awaiting, *arguments))
 
     def close(self) -> None:
         """Closes the client for threads."""

@@ -1,0 +1,83 @@
+"""A delete that erases leaves nothing behind after a crash, and spares later writes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from statehouse_integrations.clients import arun, run
+from statehouse_integrations.deletion import delete_agent, erase_values
+
+from statehouse import AsyncStatehouse, ConflictError
+
+
+def stored_values(client):
+    return [op.value for event in client.replay() for op in event.operations if op.value]
+
+
+@pytest.mark.parametrize("erase", [False, True])
+def test_delete_agent_removes_it_and_can_be_repeated(statehouse, erase):
+    run(delete_agent(statehouse, "session", erase=erase))
+    statehouse.put("session", "item", "secret")
+    for _ in range(2):
+        run(delete_agent(statehouse, "session", erase=erase))
+    assert statehouse.list_agents() == []
+    assert stored_values(statehouse) == ([] if erase else ["secret"])
+
+
+def test_delete_agent_erases_an_agent_that_was_removed_earlier(statehouse):
+    statehouse.put("session", "item", "secret")
+    statehouse.remove_agent("session")
+
+    async def delete():
+        async with AsyncStatehouse() as client:
+            await arun(delete_agent(client, "session", erase=True))
+
+    asyncio.run(delete())
+    assert stored_values(statehouse) == []
+
+
+@pytest.mark.parametrize("calls_before_write", [1, 2])
+def test_first_commit_erases_and_a_later_write_survives(statehouse, calls_before_write):
+    statehouse.put("session", "item", "secret")
+    steps = delete_agent(statehouse, "session", erase=True)
+    response = None
+    for _ in range(calls_before_write):
+        response = steps.send(response)
+    assert stored_values(statehouse) == []
+
+    def remaining_steps():
+        while True:
+            try:
+                yield steps.send(response)
+            except StopIteration:
+                return
+
+    statehouse.put("session", "item", "later")
+    run(remaining_steps())
+    assert statehouse.get("session", "item") == "later"
+
+
+def test_erase_values_skips_unknown_names_and_spares_newer_values(statehouse):
+    run(erase_values(statehouse, "store", keys=["a"], prefixes=["b/"]))
+    statehouse.put("store", "a", "old")
+    statehouse.put("store", "b/1", "old")
+    rewritten = statehouse.put("store", "a", "new")
+    run(erase_values(statehouse, "store", keys=["?", "a"], prefixes=["?/", "b/"], before=rewritten))
+    assert stored_values(statehouse) == ["new"]
+    assert statehouse.list_keys("store") == ["a"]
+
+
+def test_erasure_in_a_transaction_depends_on_its_reads(statehouse):
+    statehouse.put("store", "a", "old")
+    tx = statehouse.begin_transaction()
+    tx.get("store", "a")
+    tx.erase("store", "a")
+    statehouse.put("store", "a", "new")
+    with pytest.raises(ConflictError):
+        tx.commit()
+    assert stored_values(statehouse) == ["old", "new"]
+    with statehouse.begin_transaction() as tx:
+        tx.get("store", "a")
+        tx.erase("store", "a")
+    assert stored_values(statehouse) == []
