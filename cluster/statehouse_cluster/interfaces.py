@@ -68,7 +68,10 @@ class StateMachine(Protocol):
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> Sequence[Sequence[object]]:
-        """Applies entries in one atomic step, with the position and, unless None, configuration.
+        """Applies entries, and stores the position and, unless None, the configuration.
+
+        A crash may keep only the first entries, with the position of the last one kept and the
+        previous configuration. So the configuration may change only at `position`.
 
         Returns for each entry one result for each command of its group, in order. `entries` may be
         empty: then only the position (and configuration) moves.

@@ -290,7 +290,10 @@ class Leadership(Replication):
                 f"entries {applied + 1} to {commit} are committed, but the log holds "
                 f"{self.log.first_index} to {self.log.last_index}"
             )
-        count = min(commit - applied, self._bounds.apply_entries_max)
+        # An apply ends at a membership entry: a crash may keep only its first writes, and the
+        # configuration is in the last. A restart would skip an entry below the stored position.
+        through = min(commit, self.log.next_change(applied))
+        count = min(through - applied, self._bounds.apply_entries_max)
         entries = self._SyncObj__getEntries(applied + 1, count, self._bounds.apply_bytes_max)
         application = [
             Entry(e.index, e.term, e.payload[1:]) for e in entries if e.payload[:1] == APPLICATION

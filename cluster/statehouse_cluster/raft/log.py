@@ -91,6 +91,11 @@ class RaftLog(LibraryJournal):  # type: ignore[misc]  # pysyncobj has no types
         start = bisect_left(self._changes, (index + 1, b""))
         return [payload for _, payload in self._changes[start:]]
 
+    def next_change(self, index: int) -> int:
+        """The index of the first membership entry above `index`, or else of the last entry."""
+        start = bisect_left(self._changes, (index + 1, b""))
+        return self._changes[start][0] if start < len(self._changes) else self.last_index
+
     def flush(self) -> None:
         self.journal.flush()
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from statehouse_cluster.interfaces import Position
+from statehouse_cluster.raft.configuration import Change
 
+from tests.simulation.files import Crash
 from tests.simulation.stage import EngineStage
 
 VALUE = "v" * 1000
@@ -42,3 +45,25 @@ def test_large_entries_are_applied_a_few_at_a_time(stage):
     stage.settle("ABC", rounds=20)
     assert sum(sizes) == 20
     assert max(sizes) == 3
+
+
+def test_membership_change_survives_a_crash_in_the_middle_of_an_apply(stage):
+    """The store writes an entry that trims or erases in a batch of its own."""
+    stage.nodes["A"].change(Change.REMOVE, stage.member("B"), "remove B")
+    stage.write("A", "trims")
+    stage.write("A", "is lost in the crash")
+    machine = stage.machines["C"]
+    apply = machine.apply
+
+    def crash_after_the_first_entry(entries, position, configuration):
+        if not entries:
+            return apply(entries, position, configuration)
+        apply(entries[:1], Position(entries[0].index, entries[0].term), None)
+        raise Crash
+
+    machine.apply = crash_after_the_first_entry
+    with pytest.raises(Crash):
+        stage.settle("AC")
+    stage.restart("C")
+    assert stage.data("C") == ["trims"]
+    assert stage.nodes["C"].configuration().names == {"A", "C"}
