@@ -94,6 +94,7 @@ __all__ = [
     "LeaseMark",
     "LeaseToken",
     "Lineage",
+    "ManagedKeyError",
     "Member",
     "MembershipError",
     "Merge",

@@ -200,6 +200,10 @@ class AgentExistsError(InvalidRequestError):
     """A fork needs the name of an agent that was never written to."""
 
 
+class ManagedKeyError(InvalidRequestError):
+    """The operation would corrupt an integration's data; the message names an alternative."""
+
+
 class UnrelatedAgentsError(InvalidRequestError):
     """The agents of a merge have no common ancestor: neither is a fork of the other's lineage."""
 

@@ -212,3 +212,13 @@ def test_a_search_leads_to_a_page(browser, client, agent_id, sought):
     assert place.partition("?")[0] == {"{}": "/agent", "run of {}": "/run", "1": "/agent"}.get(
         sought, "/"
     )
+
+
+@pytest.mark.parametrize("action", ["write", "delete"])
+def test_managed_keys_cannot_be_edited(browser, client, agent_id, action):
+    key = "langgraph/channel//draft/000000"
+    client.put(agent_id, key, "saved")
+    fields = form(value='"edited"', version="1", reason="by hand")
+    path = f"/change?do={action}&id={agent_id}&key={quote(key)}"
+    assert "part of a LangGraph thread" in browser.get(path, fields, origin=browser.base).text
+    assert client.get(agent_id, key) == "saved"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import RedirectResponse
 from statehouse_sdk import ConflictError, InvalidRequestError, Preview, StatehouseError, values
+from statehouse_sdk.managed import check_unmanaged
 
 from statehouse_console import shown
 from statehouse_console.forms import metadata, read_form, seen
@@ -45,6 +46,7 @@ async def _label(visit: Visit, form: Form, about: dict[str, Any]) -> Done:
 
 async def _write(visit: Visit, form: Form, about: dict[str, Any]) -> Done:
     agent_id, key = visit.text("id"), visit.text("key") or form.get("name", "")
+    check_unmanaged("edit", agent_id, [key])
     try:
         value = values.typed(form.get("value", ""))
     except (ValueError, RecursionError) as error:
@@ -58,6 +60,7 @@ async def _write(visit: Visit, form: Form, about: dict[str, Any]) -> Done:
 
 async def _delete(visit: Visit, form: Form, about: dict[str, Any]) -> Done:
     agent_id, key = visit.text("id"), visit.text("key")
+    check_unmanaged("edit", agent_id, [key])
     async with visit.console.client.begin_transaction(**about) as tx:
         tx.delete(agent_id, key, if_version=_version(form))
     return tx.commit_ts, visit.link("key", id=agent_id, key=key)

@@ -15,6 +15,7 @@ from statehouse_sdk.calls import history, reads, replay
 from statehouse_sdk.calls.marks import committed
 from statehouse_sdk.calls.transaction import TransactionBuffer
 from statehouse_sdk.limits import GET_MANY_KEYS_MAX
+from statehouse_sdk.managed import check_unmanaged
 from statehouse_sdk.models.ancestry import (
     Ancestry,
     KeyRange,
@@ -113,6 +114,7 @@ class _Merging:
         for bases, ranges in groups.items():
             keys += await self._changes(bases, ranges, source, target)
         keys.sort(key=lambda one: one.key)
+        check_unmanaged("merge", request.target, (change.key for change in keys))
         outcome = merge(keys, request.choices)
         if request.dry_run:
             return self._result(base, source, now, outcome)

@@ -31,6 +31,7 @@ from statehouse_sdk.cli.settings import (
     namespace_option,
     reason_option,
 )
+from statehouse_sdk.managed import check_unmanaged
 from statehouse_sdk.models.diff import same
 from statehouse_sdk.models.state import value_to_dict
 
@@ -175,6 +176,9 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
             "load into another agent, or give --merge"
         )
     changed = [entry for entry in entries if _differs(entry, before)]
+    # An interrupted load has left nothing but keys of the file.
+    is_fresh = len(before.records) == len(entries) - len(changed)
+    check_unmanaged("load" if is_fresh else "merge", agent, (entry.key for entry in changed))
     commits = _write(settings, agent, changed, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     unchanged = len(entries) - len(changed)

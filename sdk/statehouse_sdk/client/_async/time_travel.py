@@ -257,8 +257,9 @@ class AsyncTimeTravel:
 
         prefix: merges only keys with this prefix. source_at: merges the source as it was then.
         atomic=False: uses several transactions if one cannot hold all; merge again to continue one
-        that was interrupted. dry_run: only tells what would be. Raises UnrelatedAgentsError, and
-        TooLargeError for more than one transaction holds.
+        that was interrupted. dry_run: only tells what would be. Raises UnrelatedAgentsError,
+        TooLargeError for more than one transaction holds, and ManagedKeyError if it would corrupt
+        an integration's data.
         """
         request = merging.MergeRequest(
             self._namespace(namespace),

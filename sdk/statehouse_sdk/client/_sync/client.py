@@ -264,7 +264,7 @@ class Statehouse(Reads, AccessControl, Effects):
         """Takes back what one commit did to the agent's keys, in a new commit; returns that one's.
 
         Raises ConflictError, which names the keys, where one was written to since. The ttl of a
-        value begins anew.
+        value begins anew. Raises ManagedKeyError if it would corrupt an integration's data.
         """
         return undo.revert(self, agent_id, commit_ts, namespace, metadata)
 
@@ -281,7 +281,7 @@ class Statehouse(Reads, AccessControl, Effects):
 
         None: nothing differed. prefix: only keys with this prefix. The ttl of a value begins anew.
         Raises ConflictError if such keys are written to meanwhile, TooLargeError if they do not fit
-        into one transaction.
+        into one transaction, ManagedKeyError if it would corrupt an integration's data.
         """
         return undo.restore(self, agent_id, at, prefix, namespace, metadata)
 

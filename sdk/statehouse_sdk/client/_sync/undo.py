@@ -13,6 +13,7 @@ from statehouse_proto.v2.state_pb2 import GetManyRequest
 from statehouse_sdk.calls import reads
 from statehouse_sdk.errors import InvalidRequestError
 from statehouse_sdk.limits import METADATA_CAUSES_MAX
+from statehouse_sdk.managed import check_unmanaged
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,6 +45,7 @@ def revert(
         raise InvalidRequestError(
             f"commit {commit_ts} wrote no key of agent {agent_id!r}; `replay` shows which did"
         )
+    check_unmanaged("revert", agent_id, versions)
     reason = metadata.get("reason") or f"revert of commit {commit_ts}"
     metadata = {"caused_by": _latest(causes), **metadata, "reason": reason}
     with client.begin_transaction(namespace=namespace, **metadata) as tx:
@@ -73,6 +75,7 @@ def restore(
     if not diff:
         return None
     keys = [change.key for change in diff.keys]
+    check_unmanaged("partial restore" if prefix else "restore", agent_id, keys)
     causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
     reason = metadata.get("reason") or f"restore of commit {diff.a}"
     metadata = {"caused_by": _latest(causes), **metadata, "reason": reason}

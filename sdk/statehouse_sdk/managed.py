@@ -1,0 +1,76 @@
+"""Key layouts that belong to an integration, and that generic operations must not rewrite.
+
+`merge`, `restore`, `revert` and `load` treat every key as independent. An integration that spreads
+one value over several keys, or that relates keys by the commit that wrote them, would then read a
+state that never existed. These operations call `check_unmanaged` before they write.
+
+Layouts are recognized by name alone. That covers data of earlier releases, needs no read
+permission, and works in programs that do not have the framework installed.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Literal
+
+from statehouse_sdk.errors import ManagedKeyError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+Operation = Literal["merge", "restore", "partial restore", "revert", "load", "edit"]
+"""A partial restore has a prefix. A load fills an empty agent. An edit changes a single key."""
+
+
+@dataclass(frozen=True, slots=True)
+class ManagedKeys:
+    """The key layout of one integration.
+
+    Attributes:
+        owner: What the keys make up, for the error message.
+        keys: A regular expression that matches whole key names.
+        alternative: What to do instead of a rejected operation.
+        agents: A regular expression that matches the whole name of the agent being written.
+        allowed: The operations that leave this layout consistent.
+    """
+
+    owner: str
+    keys: str
+    alternative: str
+    agents: str = ".*"
+    allowed: frozenset[Operation] = frozenset()
+
+
+MANAGED_KEYS: Final = (
+    # A checkpoint's values are read as of the commit that wrote its record.
+    ManagedKeys(
+        owner="a LangGraph thread",
+        keys=r"langgraph/(channel|checkpoint|newest|transcript|write)/.*",
+        alternative=(
+            "to go back or to copy, fork the thread at that point or invoke the graph with an"
+            " earlier checkpoint_id; to change its state, use graph.update_state()"
+        ),
+    ),
+)
+
+
+def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) -> None:
+    """Checks that an operation may write or delete these keys of an agent.
+
+    Raises:
+        ManagedKeyError: A key belongs to an integration whose data the operation would corrupt.
+    """
+    layouts = [
+        layout
+        for layout in MANAGED_KEYS
+        if operation not in layout.allowed and re.fullmatch(layout.agents, agent_id, re.DOTALL)
+    ]
+    for key in keys:
+        for layout in layouts:
+            if re.fullmatch(layout.keys, key, re.DOTALL):
+                raise ManagedKeyError(
+                    f"key {key!r} of agent {agent_id!r} is part of {layout.owner}, which this"
+                    f" {operation} would corrupt; nothing was written. Instead:"
+                    f" {layout.alternative}"
+                )
