@@ -12,6 +12,7 @@ from statehouse import ConflictError, InvalidRequestError, MergeConflictError, N
 from statehouse.testing import LocalCluster, Server
 from tests.helpers import markdown
 from tests.helpers.machines import section
+from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
 
@@ -116,7 +117,10 @@ def test_no_disk_holds_an_erased_value_even_if_its_node_was_away(tmp_path, caplo
         cluster.stop_node(3)
         erased = client.erase("person", key="name", reason="she asked for it", wait_s=0)
         assert "n3" in erased.waiting
-        assert f"commit {erased.commit_ts}; waits for the disks of" in caplog.text
+        assert f"commit_ts {erased.commit_ts}; waiting for the disks of" in caplog.text
+        ended = Shell(cluster)("erase", "person", "--key", "name", "--reason", "r", "--wait", "0.1")
+        assert ended.returncode == 1
+        assert "; waiting for the disks of n1, n2, n3" in ended.stderr
         cluster.restart(3)
 
         again = client.erase("person", key="name", reason="is it gone?", wait_s=60)

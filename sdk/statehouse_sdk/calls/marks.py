@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,7 +10,8 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse_sdk import errors
 from statehouse_sdk.calls import cluster, history, reads, replay
-from statehouse_sdk.models.cluster import Access, Erased
+from statehouse_sdk.calls.erasure_progress import wait_until_cleared
+from statehouse_sdk.models.cluster import Access
 from statehouse_sdk.models.events import (
     CursorMark,
     ErasureMark,
@@ -29,13 +28,11 @@ if TYPE_CHECKING:
     from statehouse_proto.v2 import history_pb2 as wire
 
     from statehouse_sdk.calls.transaction import TransactionBuffer
-    from statehouse_sdk.models.cluster import User
+    from statehouse_sdk.models.cluster import Erased, User
     from statehouse_sdk.models.events import RoleMark, UserMark
     from statehouse_sdk.models.history import RetentionRule
     from statehouse_sdk.models.state import At
     from statehouse_sdk.session.session import Session
-
-_log = logging.getLogger("statehouse")
 
 _PAUSE_S: Final = 0.25
 _ATTEMPTS_MAX: Final = 8
@@ -113,7 +110,12 @@ async def remove_agent(session: Session, tx: TransactionBuffer, agent_id: str) -
 
 
 async def erase(
-    session: Session, tx: TransactionBuffer, agent_id: str, what: ErasureMark, wait_s: float
+    session: Session,
+    tx: TransactionBuffer,
+    agent_id: str,
+    what: ErasureMark,
+    wait_s: float,
+    on_progress: Callable[[Erased], None] | None = None,
 ) -> Erased:
     """Erases values, and waits until no member has them on its disk."""
     requests.checked_number(what.before, "before")
@@ -121,19 +123,11 @@ async def erase(
         await _require_key(session, tx.namespace, agent_id, what.key)
     elif what.prefix:
         await _require_prefix(session, tx.namespace, agent_id, what.prefix)
+    members = (await cluster.status(session, None)).members
     tx._mark(agent_id, what)
     advice = "erase again: that does no harm"
     commit_ts = await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)
-    deadline_s = time.monotonic() + wait_s
-    told: tuple[str, ...] = ()
-    while True:
-        erased = await _progress(session, commit_ts)
-        if erased.waiting and erased.waiting != told:
-            told = erased.waiting
-            _log.info("erased by commit %s; waits for the disks of %s", commit_ts, ", ".join(told))
-        if not erased.waiting or time.monotonic() >= deadline_s:
-            return erased
-        await session.sleep(_PAUSE_S)
+    return await wait_until_cleared(session, commit_ts, members, wait_s, on_progress)
 
 
 async def _require_key(session: Session, namespace: str, agent_id: str, key: str) -> None:
@@ -160,21 +154,6 @@ async def _require_prefix(session: Session, namespace: str, agent_id: str, prefi
         f"agent {agent_id!r} of namespace {namespace!r} never had a key that begins with"
         f" {prefix!r}, so nothing was erased; check their names"
     )
-
-
-async def _progress(session: Session, commit_ts: int) -> Erased:
-    """Asks every member how far it is."""
-    members = (await cluster.status(session, None)).members
-    cleared = []
-    for member in members:
-        try:
-            status = await cluster.status(session, member.client_address)
-        except errors.StatehouseError:
-            continue
-        if status.erased_through >= commit_ts:
-            cleared.append(member.name)
-    waiting = tuple(one.name for one in members if one.name not in cleared)
-    return Erased(commit_ts, tuple(cleared), waiting)
 
 
 # -- Retention

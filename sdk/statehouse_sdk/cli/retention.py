@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from statehouse_sdk.cli import output
 from statehouse_sdk.cli.settings import ACTOR, Settings, command, duration, reason_option
+
+if TYPE_CHECKING:
+    from statehouse_sdk.models.cluster import Erased
 
 _agents_option = click.option("--agents", default="", help="Only agents with this prefix.")
 _keys_option = click.option("--keys", default="", help="Only keys with this prefix.")
@@ -86,6 +89,13 @@ def _given(_context: click.Context, _option: click.Parameter, reason: str) -> st
     return reason
 
 
+def _show_progress(erased: Erased) -> None:
+    output.note(
+        f"committed at commit_ts {erased.commit_ts}; "
+        f"waiting for the disks of {', '.join(erased.waiting)}"
+    )
+
+
 @command("agent")
 @click.option("--key", default="", help="Erase the values of this key.")
 @click.option("--prefix", default="", help="Erase those of all keys with this prefix.")
@@ -99,12 +109,14 @@ def erase(
     """Forget values of AGENT for good. At every point, in its forks, and on every disk.
 
     Names and metadata stay, and so do copies: in merged agents, backups, dumps, and on the disks of
-    removed nodes. Those are yours to find.
+    removed nodes. Those are yours to find. Exit code 1 if a member has not confirmed when --wait
+    runs out; the erasure has committed then, too.
     """
     if sum(map(bool, (key, prefix, everything))) != 1:
         raise click.UsageError("say what to erase: --key, --prefix or --everything")
     what: dict[str, Any] = {"key": key, "prefix": prefix}
     options["before"] = options["before"] or 0
+    options["on_progress"] = _show_progress
     try:
         erased = settings.client.erase(agent, everything=everything, actor=ACTOR, **what, **options)
     except KeyboardInterrupt:
@@ -119,6 +131,8 @@ def erase(
     what |= {"namespace": settings.namespace, "agent": agent}
     what |= {name: options[name] for name in ("before", "reason")}
     settings.show(what | erased.to_dict(), text)
+    if erased.waiting and options["wait_s"]:
+        raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
 @command("agent")

@@ -19,7 +19,7 @@ from statehouse_sdk.wire.requests import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from datetime import timedelta
 
     from statehouse_sdk.models.cluster import Erased
@@ -111,6 +111,7 @@ class AsyncRetention(AsyncTimeTravel):
         everything: bool = False,
         before: int = 0,
         wait_s: float = 600.0,
+        on_progress: Callable[[Erased], None] | None = None,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Erased:
@@ -118,13 +119,16 @@ class AsyncRetention(AsyncTimeTravel):
 
         Of one key, of all with a prefix, or everything; before: only what commits before this
         commit_ts wrote. Names and metadata stay, and so do values that others have copied. Give a
-        reason: the event keeps it. wait_s: how long to wait for the disks of all members. Raises
+        reason: the event keeps it. wait_s: how long to wait for the disks of all members.
+        on_progress: called once the erasure has committed, then whenever the members that are
+        still awaited change; without it, a wait of more than 5 s is logged as a warning. Raises
         NotFoundError for an agent, a key or a prefix that never was.
         """
         if sum(map(bool, (key, prefix, everything))) != 1:
             raise InvalidRequestError("say what to erase: a key, a prefix, or everything=True")
         tx, what = self._transaction(namespace, metadata), ErasureMark(key, prefix, before)
-        return await self._session.run(marks.erase, tx, agent_id, what, checked_wait_s(wait_s))
+        wait_s = checked_wait_s(wait_s)
+        return await self._session.run(marks.erase, tx, agent_id, what, wait_s, on_progress)
 
     async def _set_rule(
         self, rule: RuleMark, namespace: str | None, metadata: Mapping[str, Any]
