@@ -49,6 +49,8 @@ REMOVED_RANGE_LEVEL: Final = 5
 """The level from which on a list of a removed agent is not taken for one that lacks events."""
 KEPT_ROLE_LEVEL: Final = 5
 """The level from which on no role can be removed that a user has."""
+GENERATION_LEVEL: Final = 6
+"""The level from which no version, condition, ttl or fork reaches into an earlier generation."""
 
 
 def needed_by(transaction: Transaction) -> int:

@@ -92,10 +92,12 @@ class History:
         for level in levels if newest_first else reversed(levels):
             prefix = level.agent + terminated(key)
             # A fork has no earlier life: what it held then is not what it began with.
-            begin = max(first, level.since + 1) if len(levels) > 1 else first
-            end = min(last, level.through)
+            since = level.since if len(levels) > 1 else 0
+            begin, end = max(first, since + 1), min(last, level.through)
             self._records.check_gap(prefix, end)
             for place in self._records.walk(prefix, begin, end, newest_first):
+                if place[1][1] <= since:
+                    continue  # It stands for trimmed versions of an earlier generation.
                 yield self._records.record_or_trimmed(key, place), level.agent_id
                 self._records.check_gap(prefix, place[1][1] - 1)
 

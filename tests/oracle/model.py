@@ -135,7 +135,7 @@ class Model:
             if operation.key == marks.ERASED:
                 self._erase(name[:2], life, *json.loads(operation.value))
             if operation.key == marks.REMOVED:
-                lives.append(Life(commit_ts, max(one.version for one in self.versions)))
+                lives.append(Life(commit_ts, max(one.version for one in self.versions) + 1))
         self.commits.append((commit_ts, time_us, made))
         results = tuple([result for _, result in written if result is not None])
         return Committed(commit_ts, time_us, tuple(numbers), results)
@@ -196,9 +196,6 @@ class Model:
         life = self.life(namespace, agent_id, at)
         if life.begun > (at if last is None else last):
             return []
-        if at < life.begun and life.fork:
-            parent, point = life.fork
-            return self.agent(namespace, parent, min(at, point), last)
         return [one for one in life.versions if one.commit_ts <= at]
 
     def _last_life(self, namespace, agent_id, at, last):
@@ -300,7 +297,7 @@ class Model:
         if not life.fork or life.begun > last:
             return ()
         fork, (parent, point) = ForkRow(agent_id, *life.fork, life.begun), life.fork
-        return (fork, *self.lineage(namespace, parent, last, min(at, point)))
+        return (fork, *self.lineage(namespace, parent, last, point))
 
     def forks(self, namespace, agent_id, last):
         parent = self._last_life(namespace, agent_id, last, last)

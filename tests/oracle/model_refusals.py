@@ -27,6 +27,10 @@ def _conflicts(model, made):
         version = last.version if last else 0
         commit_ts = last.commit_ts if last else 0
         exists = last is not None and last.kind != Kind.TOMBSTONE
+        if asked.expectation == Expectation.UNCHANGED_SINCE:
+            # A removal changes every key, whatever a fork of that name inherits later.
+            removal = model.life(asked.namespace, asked.agent_id, model.commit_ts).after
+            commit_ts = max(commit_ts, removal)
         holds = {
             Expectation.VERSION: version == asked.number,
             Expectation.ABSENT: not exists,
@@ -126,9 +130,10 @@ def _fork_refusal(model, operation, parent, point):
         return Reason.FUTURE_POINT
     if not model.agent(operation.namespace, parent, point, model.commit_ts):
         return Reason.AGENT_NOT_FOUND
-    if (
-        len(model.lineage(operation.namespace, parent, model.commit_ts, point))
-        >= limits.FORK_DEPTH_MAX
-    ):
+    forks = model.lineage(operation.namespace, parent, model.commit_ts, point)
+    for fork in forks:
+        if model.life(operation.namespace, fork.parent_id, fork.commit_ts).after > point:
+            return Reason.AGENT_NOT_FOUND
+    if len(forks) >= limits.FORK_DEPTH_MAX:
         return Reason.TOO_LARGE
     return None

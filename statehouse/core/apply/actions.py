@@ -13,6 +13,7 @@ import msgspec
 from statehouse.core.codec import record_value, value_digest
 from statehouse.core.errors import Reason
 from statehouse.core.keys import agent_key, terminated
+from statehouse.core.levels import GENERATION_LEVEL
 from statehouse.core.model import (
     Action,
     ActionRow,
@@ -124,6 +125,8 @@ class Writes:
         written = self._written.get(key)
         if written is None:
             return _State(version, commit_ts, kind)
+        if self._commits.level >= GENERATION_LEVEL:
+            version = max(version, self._commits.agents.version_floor(agent))
         return _State(version + len(written), self._commit_ts, written[-1].kind)
 
     def _value(self, agent: bytes, key: bytes) -> bytes:

@@ -76,6 +76,11 @@ class Agents:
             self._facts[agent] = facts
             return facts
 
+    def version_floor(self, agent: bytes) -> int:
+        """Returns the version that every write to the agent exceeds; 0 if it was never removed."""
+        life = self.life(agent)
+        return 0 if life is None else life.version
+
     def life_at(self, agent: bytes, commit_ts: int) -> AgentFacts | None:
         """Returns the life that an agent had at `commit_ts`."""
         life = self.life(agent)

@@ -165,8 +165,7 @@ class Commits:
             if events is None or self.removals:
                 if name != marks.ERASED or self.level < levels.REMOVED_ERASURE_LEVEL:
                     self._first_write(namespace, agent, commit_ts)
-                life = self.agents.life(agent)
-                version = version if life is None else max(version, life.version + 1)
+                version = max(version, self.agents.version_floor(agent) + 1)
             if events is None or events[1] < commit_ts:
                 number = 1 if events is None else events[0] + 1
                 known[agent] = written[agent] = (number, commit_ts, _TOMBSTONE, time_us)
@@ -240,12 +239,14 @@ class Commits:
 
     def pin(self, agent: bytes, key: str, mark: Fork | Label) -> None:
         """Notes which points a mark needs; commit it next."""
-        points = pins.points_of(self.agents, agent, mark)
+        points = pins.points_of(self.agents, agent, mark, self.level)
         self.puts += pins.rows_of(points, agent + terminated(key), self.commit_ts + 1)
 
     def end_agent(self, agent: bytes) -> None:
         """Ends the life of an agent with the last commit."""
-        self.agents.end(agent, self.commit_ts, self.version)
+        # Every key of the agent now reads as a tombstone with this version: no key may have had it.
+        is_reserved = self.level >= levels.GENERATION_LEVEL
+        self.agents.end(agent, self.commit_ts, self.version + is_reserved)
         self.removals += 1
 
     def _index(self, transaction: Transaction) -> None:
@@ -264,6 +265,17 @@ class Commits:
         """Returns the last version of a key, inherited or own; `key` starts with `agent`."""
         own = self._latest[key] if key in self._latest else self._stored_latest(key)
         return self._latest_in_life(agent, key, own) if own is None or self.removals else own
+
+    def generation_start(self, agent: bytes) -> int:
+        """Returns the commit_ts of the agent's last removal; 0 if there is none.
+
+        A fork under a reused name inherits versions from before that commit. Conditions and
+        expiries from that time were meant for the removed agent, and do not apply to them.
+        """
+        if not self.removals or self.level < levels.GENERATION_LEVEL:
+            return 0
+        life = self.agents.life(agent)
+        return 0 if life is None else life.removed_at
 
     def live(self, prefix: bytes) -> Iterator[bytes]:
         """Yields the own keys with this prefix that hold a value, in no order."""

@@ -308,7 +308,7 @@ class Engine:
             agent = agent_key(namespace, agent_id)
             read.append((agent_id, [agent, *[one.agent for one in agents.ancestry(agent)]]))
         if self._level >= levels.MERGED_ERASURE_LEVEL:
-            read += merged_agents(transaction, agents)
+            read += merged_agents(transaction, self._commits)
         for agent_id, keys in read:
             for key in keys:
                 if key in self._erasing or self._view.get(Table.ERASURES, key) is not None:
@@ -374,4 +374,6 @@ class Engine:
             return is_held
         commit_ts = timers.expire(key, ending.number, time_us)
         latest = self._commits.latest_of(agent, key)
-        return latest is not None and latest[1] == commit_ts and latest[2] != _TOMBSTONE
+        if latest is None or latest[1] <= self._commits.generation_start(agent):
+            return False
+        return latest[1] == commit_ts and latest[2] != _TOMBSTONE

@@ -10,7 +10,7 @@ from statehouse.core.apply.refusals import future, holder_of, invalid, lease_los
 from statehouse.core.codec import record_value
 from statehouse.core.errors import Reason
 from statehouse.core.keys import agent_key, escaped, last_name, terminated
-from statehouse.core.levels import KEPT_ROLE_LEVEL, OWN_COMMIT_LEVEL
+from statehouse.core.levels import GENERATION_LEVEL, KEPT_ROLE_LEVEL, OWN_COMMIT_LEVEL
 from statehouse.core.marks import (
     OWN_COMMIT,
     PREFIX,
@@ -48,7 +48,7 @@ def marks_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
         mark = mark_of(*name[1:], operation.kind, operation.value)
         refused = None
         if isinstance(mark, Fork):
-            refused = _fork_refusal(operation, mark, last, agents)
+            refused = _fork_refusal(operation, mark, commits)
         elif isinstance(mark, Cursor):
             if mark.through > last:
                 refused = future(f"cursor {mark.name!r} is set to commit_ts {mark.through}", last)
@@ -84,7 +84,8 @@ def marks_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
     return None
 
 
-def _fork_refusal(operation: Operation, fork: Fork, last: int, agents: Agents) -> Refused | None:
+def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Refused | None:
+    last, agents = commits.commit_ts, commits.agents
     namespace, agent_id = operation.namespace, operation.agent_id
     if agents.facts(agent_key(namespace, agent_id)) is not None:
         return Refused(
@@ -107,6 +108,15 @@ def _fork_refusal(operation: Operation, fork: Fork, last: int, agents: Agents) -
     if life.first_commit_ts > fork.commit_ts:
         return _no_agent(
             namespace, fork, f"begins at commit_ts {life.first_commit_ts}; fork it there or later"
+        )
+    reused_at = max([ancestor.since for ancestor in ancestry], default=0)
+    if reused_at > fork.commit_ts and commits.level >= GENERATION_LEVEL:
+        # At that point the ancestor's name belonged to another agent, which the fork must not see.
+        return _no_agent(
+            namespace,
+            fork,
+            f"descends from a name that was reused after commit_ts {reused_at}; fork it there or "
+            "later",
         )
     if len(ancestry) >= limits.FORK_DEPTH_MAX:
         return Refused(
@@ -215,7 +225,7 @@ def _trimmed_refusal(operation: Operation, mark: Fork | Label, commits: Commits)
     if not mark.commit_ts or (isinstance(mark, Label) and merged_agent(mark.name) is not None):
         return None
     agent = agent_key(operation.namespace, operation.agent_id)
-    earliest = commits.pins.first_whole(points_of(commits.agents, agent, mark))
+    earliest = commits.pins.first_whole(points_of(commits.agents, agent, mark, commits.level))
     if not earliest:
         return None
     agent_id = mark.parent_id if isinstance(mark, Fork) else operation.agent_id

@@ -129,7 +129,7 @@ class Ranges:
         since = [one.number for one in transaction.preconditions if one.expectation == _UNCHANGED]
         if not since or self._erased_through <= min(since):
             return None
-        for agent_id, agents in merged_agents(transaction, self._commits.agents):
+        for agent_id, agents in merged_agents(transaction, self._commits):
             if self._is_erased(agents, min(since)):
                 return _erased_source(agent_id)
         return None

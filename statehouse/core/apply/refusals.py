@@ -59,7 +59,7 @@ def conditions_refusal(preconditions: Sequence[Precondition], commits: Commits) 
     for precondition in preconditions:
         agent = agent_key(precondition.namespace, precondition.agent_id)
         latest = commits.latest_of(agent, agent + terminated(precondition.key))
-        conflict = conflict_of(precondition, latest)
+        conflict = conflict_of(precondition, latest, commits.generation_start(agent))
         if conflict is not None:
             if precondition.expectation == _HELD:
                 return lease_lost(precondition, commits)
@@ -67,8 +67,13 @@ def conditions_refusal(preconditions: Sequence[Precondition], commits: Commits) 
     return _conflict(tuple(conflicts)) if conflicts else None
 
 
-def conflict_of(precondition: Precondition, latest: Latest | None) -> Conflict | None:
-    """Checks a precondition against the last version of its key; None if it holds."""
+def conflict_of(
+    precondition: Precondition, latest: Latest | None, removed_at: int = 0
+) -> Conflict | None:
+    """Checks a precondition against the last version of its key; None if it holds.
+
+    removed_at: the last removal of the key's agent, which changed every key.
+    """
     version, commit_ts, exists = 0, 0, False
     if latest is not None:
         version, commit_ts, exists = latest[0], latest[1], latest[2] != _TOMBSTONE
@@ -79,6 +84,7 @@ def conflict_of(precondition: Precondition, latest: Latest | None) -> Conflict |
     elif precondition.expectation == _HELD:
         holds = exists and commit_ts == precondition.number
     else:
+        commit_ts = max(commit_ts, removed_at)
         holds = commit_ts <= precondition.number
     return None if holds else Conflict(precondition, version, commit_ts, exists)
 

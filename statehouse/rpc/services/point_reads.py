@@ -109,7 +109,7 @@ def fill_get_many(
         response.verified = True
     size_bytes = 0
     most = request.preview_bytes if request.HasField("preview_bytes") else None
-    ttls_us = _Ttls(view, request.namespace, request.agent_id) if request.with_ttl else None
+    ttls_us = _Ttls(view, request.namespace, request.agent_id, at) if request.with_ttl else None
     for key in request.keys:
         record = view.get(request.namespace, request.agent_id, key, at)
         if record is not None and most is not None:
@@ -126,13 +126,16 @@ def fill_get_many(
 class _Ttls:
     """Tells for how long an agent's values were written; those a fork inherits do not end."""
 
-    def __init__(self, view: StateView, namespace: str, agent_id: str) -> None:
+    def __init__(self, view: StateView, namespace: str, agent_id: str, at: int | None) -> None:
         self._view = view
         self._agent = namespace, agent_id
+        self._removed_at = view.removed_at(namespace, agent_id, at)
         self._by_commit: dict[int, dict[tuple[str, int], int]] = {}
 
     def of(self, record: Record) -> int:
         """In microseconds; 0: until somebody replaces it."""
+        if record.commit_ts <= self._removed_at:
+            return 0  # Inherited, perhaps from an earlier generation of this very name.
         written = self._by_commit.get(record.commit_ts)
         if written is None:
             written = self._by_commit[record.commit_ts] = self._written_by(record.commit_ts)

@@ -5,7 +5,9 @@ parent's parent up to the lesser of both points, and so on. The nearest level wi
 key wins. Levels share no commit, and nearer ones are later.
 
 A removed agent may begin anew, also as a fork. Its lives follow one another; a level counts from
-the removal before.
+the removal before. Which generation of each ancestor a fork descends from is decided by the fork
+points alone. A read at an earlier point cuts these levels short; it never reaches another agent
+that had the same name.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from statehouse.core.read_rows import ForkRow
 from statehouse.storage.table_rows import RowLost
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from statehouse.core.lives import AgentFacts
     from statehouse.storage.table_rows import Rows
 
@@ -115,17 +119,8 @@ class Lineage:
 
     def ancestry(self, namespace: str, agent_id: str, at: int) -> tuple[ForkRow, ...]:
         """Returns where the agent was forked in its life at `at`, then where its parent was."""
-        found: list[ForkRow] = []
         facts = self._row_at(agent_key(namespace, agent_id), at)
-        if facts is not None and facts.first_commit_ts > self._last:
-            return ()
-        while facts is not None and facts.parent_id is not None:
-            found.append(ForkRow(agent_id, facts.parent_id, facts.point, facts.first_commit_ts))
-            agent_id, at = facts.parent_id, min(at, facts.point)
-            facts = self._row_at(agent_key(namespace, agent_id), at)
-            if facts is None or len(found) > limits.FORK_DEPTH_MAX:
-                raise RowLost(f"agent {agent_id!r}, which was forked, is not in the database")
-        return tuple(found)
+        return tuple(fork for fork, _, _ in self._descent(namespace, agent_id, facts))
 
     def forks(self, namespace: str, agent_id: str, limit: int) -> tuple[ForkRow, ...]:
         """Returns the first `limit` forks of the agent's last life, the oldest first."""
@@ -174,19 +169,30 @@ class Lineage:
         agent = agent_key(namespace, agent_id)
         facts = self._row_at(agent, at)
         levels = [Level(agent_id, agent, at, _before(facts))]
-        if facts is not None and facts.first_commit_ts > self._last:
-            return tuple(levels)
-        while facts is not None and facts.parent_id is not None:
-            at = min(at, facts.point)
-            agent_id = facts.parent_id
-            agent = agent_key(namespace, agent_id)
-            facts = self._row_at(agent, at)
-            if facts is None or len(levels) > limits.FORK_DEPTH_MAX:
-                raise RowLost(f"agent {agent_id!r}, which was forked, is not in the database")
+        for fork, point, parent in self._descent(namespace, agent_id, facts):
+            agent = agent_key(namespace, fork.parent_id)
             if self.erasures:
                 self.refuse_erased(agent)
-            levels.append(Level(agent_id, agent, at, _before(facts)))
+            levels.append(Level(fork.parent_id, agent, min(at, point), _before(parent)))
         return tuple(levels)
+
+    def _descent(
+        self, namespace: str, agent_id: str, facts: AgentFacts | None
+    ) -> Iterator[tuple[ForkRow, int, AgentFacts]]:
+        """Yields the forks that lead to one generation of an agent, the nearest first.
+
+        With each comes the last commit_ts inherited from that parent, and the parent's generation.
+        """
+        if facts is None or facts.first_commit_ts > self._last:
+            return
+        point, depth = facts.point, 0
+        while facts.parent_id is not None:
+            fork = ForkRow(agent_id, facts.parent_id, facts.point, facts.first_commit_ts)
+            agent_id, point, depth = facts.parent_id, min(point, facts.point), depth + 1
+            facts = self._row_at(agent_key(namespace, agent_id), point)
+            if facts is None or depth > limits.FORK_DEPTH_MAX:
+                raise RowLost(f"agent {agent_id!r}, which was forked, is not in the database")
+            yield fork, point, facts
 
 
 def _before(life: AgentFacts | None) -> int:

@@ -121,7 +121,7 @@ def _pin(database: Database, writer: _Writer, agents: Agents, key: bytes) -> Non
         kind, _ = codec.decode_record_header(row)
         mark = marks.mark_of(agent_id, name, kind, codec.record_value(row))
         if isinstance(mark, marks.Fork | marks.Label) and mark.commit_ts:
-            points = pins.points_of(agents, agent_of(key), mark)
+            points = pins.points_of(agents, agent_of(key), mark, level=1)
             for one in pins.rows_of(points, key, record_place(place)[0]):
                 writer.put(*one)
 

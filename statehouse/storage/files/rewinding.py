@@ -208,7 +208,7 @@ class _Rewinding:
             _, agent_id, name = names(key)
             mark = marks.mark_of(agent_id, name, kind, codec.record_value(record or b""))
             if isinstance(mark, marks.Fork | marks.Label) and mark.commit_ts:
-                points = pins.points_of(agents, agent_of(key), mark)
+                points = pins.points_of(agents, agent_of(key), mark, self._event(commit_ts).level)
                 self._puts += pins.rows_of(points, key, commit_ts)
 
     def _count_rules(self) -> int:

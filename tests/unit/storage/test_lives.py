@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import dataclass
 from itertools import product
 from random import Random
 
@@ -13,7 +14,7 @@ from statehouse.core.marks import FORK, LEASE, REMOVED, Fork, Lease, Removal, ma
 from statehouse.core.model import Committed, Expectation
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import Writer, delete, expect, mark, write
+from tests.oracle.writing import Writer, create, delete, expect, mark, write
 
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
@@ -79,7 +80,7 @@ def test_its_name_begins_anew_and_no_old_condition_holds(store, writer):
         writer.submit(write("k"), preconditions=[expect("k", Expectation.VERSION, version)])
     )
     assert answer.versions == (version + 1,)
-    assert version >= 2, "above all versions there were"
+    assert version > 2, "above all versions there were"
     with store.view() as view:
         assert keys(view) == ["k"]
         assert keys(view, at=2) == ["k", "other"]
@@ -114,6 +115,64 @@ def test_a_removed_name_may_be_a_fork_and_reads_as_its_parent(store, writer):
     assert min(answer.versions) > 1
 
 
+def test_the_highest_version_of_the_cluster_does_not_survive_a_removal(store, writer):
+    store.commit(writer.submit(write("k"), write("k")))
+    store.commit(writer.submit(remove()))
+    stale = expect("k", Expectation.VERSION, 2)
+    (answer,) = store.commit(writer.submit(write("k"), preconditions=[stale]))
+    assert answer.reason == Reason.CONFLICT
+
+
+def test_a_key_changed_with_the_removal_even_if_a_fork_inherits_an_older_value(store, writer):
+    a_fork_under_a_removed_name(store, writer)
+    for since, holds in (4, False), (6, True):
+        unchanged = expect("k", Expectation.UNCHANGED_SINCE, since)
+        (answer,) = store.commit(writer.submit(write("k"), preconditions=[unchanged]))
+        assert isinstance(answer, Committed) == holds
+
+
+def test_a_skipped_create_reports_the_version_written_before_it(store, writer):
+    store.commit(writer.submit(*[write("busy", agent="b")] * 5))
+    a_fork_under_a_removed_name(store, writer)
+    (answer,) = store.commit(writer.submit(write("k"), create("k", b"2")))
+    assert answer.versions == (7, 7)
+
+
+def test_a_fork_shows_nothing_of_an_earlier_generation_of_its_parent(store, writer):
+    store.commit(writer.submit(write("k", b'"secret"')))
+    store.commit(writer.submit(remove()))
+    store.commit(writer.submit(write("greeting")))
+    store.commit(writer.submit(mark(Fork("a", 3), agent="f")))
+    fork = "default", "f"
+    with store.view() as view:
+        for at in 1, 2:
+            assert view.get(*fork, "k", at) is None
+            assert view.get_version(*fork, "k", 1, at) is None
+            assert keys(view, "f", at) == []
+            assert list(view.versions(*fork, "k", end_ts=at)) == []
+            assert list(view.blame(*fork, at=at)) == []
+            assert list(view.explain(*fork, "k", at)) == []
+            assert list(view.events(*fork, end_ts=at)) == []
+            assert [row.key for row in view.diff(*fork, at, "f", 4)] == ["greeting"]
+    (answer,) = store.commit(writer.submit(mark(Fork("f", 1), agent="g")))
+    assert answer.reason == Reason.AGENT_NOT_FOUND
+
+
+def test_a_fork_of_a_fork_cannot_reach_an_earlier_generation_of_an_ancestor(store, writer):
+    store.commit(writer.submit(write("k", b'"root"', agent="root")))
+    store.commit(writer.submit(write("k", b'"secret"')))
+    store.commit(writer.submit(remove()))
+    store.commit(writer.submit(mark(Fork("root", 1), agent="a")))
+    store.commit(writer.submit(mark(Fork("a", 4), agent="f")))
+    with store.view() as view:
+        assert view.get("default", "f", "k", 2).value == b'"root"'
+        assert view.lineage("default", "f", 2) == view.lineage("default", "f")
+    (answer,) = store.commit(writer.submit(mark(Fork("f", 2), agent="g")))
+    assert answer.reason == Reason.AGENT_NOT_FOUND
+    (answer,) = store.commit(writer.submit(mark(Fork("f", 3), agent="g")))
+    assert isinstance(answer, Committed)
+
+
 def test_removing_nobody_is_refused(store, writer):
     store.commit(writer.submit(write("k")))
     store.commit(writer.submit(remove()))
@@ -133,17 +192,31 @@ def test_its_claim_ends_with_it(store, writer):
     assert store.store.head.claims == 0
 
 
+@dataclass
+class Generation:
+    """One use of a name: its state at each commit_ts, with what it inherited."""
+
+    past: dict
+    removed_at: int
+    reused_at: int = 0
+    """The last removal that freed the name of an ancestor."""
+
+
 def random_history(random, store, writer):
     """Commits at random; returns all agents with their keys and values after each commit.
 
-    A fork has its parent's past, back to the removal of whoever had its name before.
+    A fork has its parent's past, back to the removal of whoever had its name before. It has nothing
+    of other agents that had the parent's name.
     """
-    states, removed_at = [{}], {}
+    states, generations = [{}], [{}]
+    removed_at = {}
     for _ in range(30):
         now, point = deepcopy(states[-1]), random.randrange(len(states))
         agent, parent = random.choice("abc"), random.choice("abc")
         key, value = random.choice("kl"), b"%d" % len(states)
         step = random.choice(["write", "write", "delete", "remove", "fork"])
+        alive = dict(generations[-1])
+        generation = alive.setdefault(agent, Generation({}, removed_at.get(agent, 0)))
         if step == "write":
             operation = write(key, value, agent=agent)
             now.setdefault(agent, {})[key] = value
@@ -153,23 +226,32 @@ def random_history(random, store, writer):
         elif step == "remove":
             operation = remove(agent)
             is_refused = now.pop(agent, None) is None
+            del alive[agent]
         else:
             operation = mark(Fork(parent, point), agent=agent)
-            is_refused = agent in now or parent not in states[point]
+            origin = generations[point].get(parent)
+            is_refused = agent in now or parent not in states[point] or origin.reused_at > point
             now[agent] = dict(states[point].get(parent, {}))
         (answer,) = store.commit(writer.submit(operation))
-        if isinstance(answer, Committed):
-            assert step in ("write", "delete") or not is_refused, (step, agent, parent, point)
-            if step == "fork":
-                for at in range(removed_at.get(agent, 0), len(states)):
-                    if parent in states[min(at, point)]:
-                        states[at][agent] = dict(states[min(at, point)][parent])
-            states.append(now)
-            if step == "remove":
-                removed_at[agent] = len(states) - 1
-        else:
+        if not isinstance(answer, Committed):
             assert step in ("remove", "fork")
             assert is_refused, (answer, agent, parent, point)
+            continue
+        assert step in ("write", "delete") or not is_refused, (step, agent, parent, point)
+        if step == "fork":
+            generation.reused_at = max(origin.removed_at, origin.reused_at)
+            for at in range(len(states)):
+                if min(at, point) in origin.past:
+                    generation.past[at] = origin.past[min(at, point)]
+                    if at >= generation.removed_at:
+                        states[at][agent] = dict(generation.past[at])
+                        generations[at][agent] = generation
+        for name, living in alive.items():
+            living.past[len(states)] = dict(now[name])
+        states.append(now)
+        generations.append(alive)
+        if step == "remove":
+            removed_at[agent] = len(states) - 1
     return states
 
 

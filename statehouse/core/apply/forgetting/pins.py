@@ -23,6 +23,7 @@ from statehouse.core.keys import (
     terminated,
     u64,
 )
+from statehouse.core.levels import GENERATION_LEVEL
 from statehouse.core.marks import FORK, LABEL, Fork, Label, mark_of
 from statehouse.core.model import Kind
 
@@ -47,7 +48,7 @@ Points = list[tuple[bytes, int]]
 """Agents, by their keys, each with a commit_ts."""
 
 
-def points_of(agents: Agents, agent: bytes, mark: Label | Fork) -> Points:
+def points_of(agents: Agents, agent: bytes, mark: Label | Fork, level: int) -> Points:
     """Returns the points whose state a mark of an agent needs."""
     namespace = namespace_of(agent)
     if isinstance(mark, Fork):
@@ -58,12 +59,16 @@ def points_of(agents: Agents, agent: bytes, mark: Label | Fork) -> Points:
     life = agents.life_at(named, mark.commit_ts)
     if life is None:
         return [(named, mark.commit_ts)]
-    # Before its own beginning a fork is read from the lives that its ancestors had then.
-    ancestors = agents.ancestors(named, life._replace(point=min(life.point, mark.commit_ts)))
-    return [(named, mark.commit_ts), *[(one.agent, one.through) for one in ancestors]]
+    point = mark.commit_ts
+    if level < GENERATION_LEVEL:
+        # Before its own beginning a fork was read from whoever had its ancestors' names then.
+        life = life._replace(point=min(life.point, point))
+    # An ancestor holds nothing of the state at a point before its generation.
+    ancestors = [ancestor for ancestor in agents.ancestors(named, life) if ancestor.since <= point]
+    return [(named, point), *[(one.agent, min(one.through, point)) for one in ancestors]]
 
 
-def merged_agents(transaction: Transaction, agents: Agents) -> Iterator[tuple[str, list[bytes]]]:
+def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[str, list[bytes]]]:
     """Yields what a merge brings over: the name of an agent, and the keys of it and its ancestors.
 
     A merge labels its target with each agent that it has merged.
@@ -76,7 +81,8 @@ def merged_agents(transaction: Transaction, agents: Agents) -> Iterator[tuple[st
             merged = merged_agent(label.name)
             if merged is not None:
                 target = agent_key(one.namespace, one.agent_id)
-                yield merged, [agent for agent, _ in points_of(agents, target, label)]
+                points = points_of(commits.agents, target, label, commits.level)
+                yield merged, [agent for agent, _ in points]
 
 
 def merged_agent(label: str) -> str | None:

@@ -101,6 +101,13 @@ class TestValues:
         log.end(*log.ends(), after_us=TTL_US)
         assert (log.keys("a"), log.keys("b")) == ([], ["k"])
 
+    def test_a_fork_keeps_what_it_inherited_from_an_earlier_generation_of_its_name(self, log):
+        log.commit(lasting("k"))
+        log.commit(mark(marks.Removal()))
+        log.commit(mark(Fork("a", 1), agent="a"))
+        assert log.end(*log.ends(), after_us=TTL_US).versions == ()
+        assert log.keys("a") == ["k"]
+
 
 class TestLeases:
     def test_it_ends_only_at_the_renewal_that_the_leader_names(self, log):
