@@ -283,6 +283,14 @@ TRIMMED_VALUE: Final = b"trimmed"
 """Stands for a trimmed value, as `ERASED` does for an erased one."""
 
 
+class _Omitted(bytes):
+    """Has its own identity, which `b""` has not."""
+
+
+OMITTED: Final = _Omitted()
+"""Stands for a value that was not read. Compare with `is`: a stored value may be empty, too."""
+
+
 def encode_record_header(kind: int, committed_at_us: int, *, salted: bool) -> bytes:
     """Encodes the start of a record row; the salt follows if there is one, then the value.
 

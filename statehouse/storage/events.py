@@ -21,7 +21,7 @@ from statehouse.core.apply.forgetting.trimmed import (
     is_fold,
     reach_of,
 )
-from statehouse.core.codec import GENESIS, HASH_BYTES, TRIMMED_VALUE
+from statehouse.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
 from statehouse.core.errors import Failure, Reason
 from statehouse.core.keys import Table, agent_key, namespace_key, number_of, run_key, u64
 from statehouse.core.model import Event
@@ -154,7 +154,7 @@ class Events:
         if row is None or is_fold(row):
             return trimmed_event(self._rows, commit_ts)
         body = codec.decode_event(row)
-        return Event(body, body.operations, (b"",) * len(body.operations), row[:HASH_BYTES])
+        return Event(body, body.operations, (OMITTED,) * len(body.operations), row[:HASH_BYTES])
 
     def value(self, operation: EventOperationRow, commit_ts: int) -> bytes:
         """Reads the value that an operation wrote."""

@@ -15,10 +15,10 @@ import msgspec
 from msgspec import structs
 
 from statehouse.core import limits, marks
-from statehouse.core.codec import TRIMMED
+from statehouse.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
 from statehouse.core.errors import Failure, LimitExceeded, Reason
 from statehouse.core.keys import agent_key, terminated
-from statehouse.core.model import Context, Expectation, ReadRow, Record
+from statehouse.core.model import Context, Expectation, Kind, ReadRow, Record
 from statehouse.core.read_rows import (
     DiffRow,
     ExplainedCommit,
@@ -285,7 +285,7 @@ class History:
             if row.key in counted
             or event.commit_ts <= shown.get(_names(row), 0)
             or marks.is_mark(row.agent_id, row.key)
-            else b""
+            else OMITTED
             for row in event.rows
         ]
         return structs.replace(event, values=values)
@@ -317,9 +317,7 @@ class History:
             return None
         for earlier in reversed(range(place)):
             if _names(event.rows[earlier]) == _names(row):
-                version, kind = event.rows[earlier].version, event.rows[earlier].kind
-                value, moment = event.values[earlier], event.committed_at_us
-                return Record(row.key, kind, value, version, event.commit_ts, moment)
+                return _written_record(event, earlier)
         held = self._records.place_or_trimmed(*_names(row), event.commit_ts - 1)
         return None if held is None else self._records.record_or_trimmed(row.key, held)
 
@@ -370,6 +368,16 @@ def _too_many_fields(key: str, size_bytes: int) -> Failure:
 
 def _names(row: EventOperationRow | Precondition) -> _Names:
     return row.namespace, row.agent_id, row.key
+
+
+def _written_record(event: Event, place: int) -> Record:
+    """Returns the version that one operation of an event wrote."""
+    row, value = event.rows[place], event.values[place]
+    record = Record(row.key, row.kind, value, row.version, event.commit_ts, event.committed_at_us)
+    if value is ERASED or value is TRIMMED_VALUE:
+        flags = {"erased": value is ERASED, "trimmed": value is TRIMMED_VALUE}
+        return structs.replace(record, kind=Kind.TOMBSTONE.value, value=b"", **flags)
+    return record
 
 
 def _is_shown(event: Event, shown: dict[_Names, int]) -> bool:

@@ -15,7 +15,7 @@ import pytest
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 from statehouse_sdk.cli.main import run
-from statehouse_sdk.models.events import LabelMark
+from statehouse_sdk.models.events import CursorMark, LabelMark
 from statehouse_sdk.models.text import format_ts
 from statehouse_sdk.transport import channel
 
@@ -133,6 +133,22 @@ def test_nobody_moves_the_cursor_of_another_reader(secure):
         assert refused(stolen.ack, reader.head().commit_ts) == "reader write default/*"
         (cursor,) = reader.cursors()
         assert cursor.position == last
+
+
+def test_a_limited_user_deletes_its_own_cursors_only(secure):
+    secure.admit("auditor", Grant.on("default/bill-*", "read"))
+    secure.admit("stranger", Grant.on("elsewhere/*", "read"))
+    with secure.client("clerk") as clerk, secure.client("auditor") as auditor:
+        clerk.put("bill-8", "k", 1)
+        clerk.subscribe("mailer", "bill-8")
+        assert refused(auditor.delete_cursor, "mailer") == "auditor write default/*"
+        with secure.client("stranger") as stranger:
+            for name in ("mailer", "unknown"):
+                tx = stranger.begin_transaction()
+                tx._mark("", CursorMark(name, 0, deleted=True))
+                assert refused(tx.commit) == "stranger read default/*"
+        clerk.delete_cursor("mailer")
+        assert "mailer" not in [cursor.name for cursor in clerk.cursors()]
 
 
 def test_nobody_names_the_place_where_rules_are_kept(secure):

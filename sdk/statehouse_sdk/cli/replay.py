@@ -19,7 +19,8 @@ from statehouse_sdk.cli.settings import (
     verbose_option,
 )
 from statehouse_sdk.cli.stepping import Walk, step_through
-from statehouse_sdk.models.state import replay_state, state_hash
+from statehouse_sdk.models.events import replay_state
+from statehouse_sdk.models.state import state_hash
 
 if TYPE_CHECKING:
     from statehouse_sdk.models.events import ReplayEvent

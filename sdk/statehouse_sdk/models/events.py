@@ -6,11 +6,18 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, get_args
 
 from statehouse_sdk.models.cluster import NO_QUOTA
-from statehouse_sdk.models.state import Facts, StateResult, as_json, datetime_of_us, value_to_dict
+from statehouse_sdk.models.state import (
+    Facts,
+    Snapshot,
+    StateResult,
+    as_json,
+    datetime_of_us,
+    value_to_dict,
+)
 from statehouse_sdk.models.text import format_event_pretty
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from statehouse_sdk.models.cluster import AccessToken, Grant, Quota
@@ -333,3 +340,50 @@ class ReplayEvent:
 
     def __repr__(self) -> str:
         return "\n".join(format_event_pretty(self)) or f"<event {self.txn_id}: no operations>"
+
+
+def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
+    """The state of an agent after its events, from its first one on, in commit order.
+
+    A fork's events begin with its ancestors'. A removal deletes every key, and a key whose value
+    was erased holds nothing. The snapshot has the last event's commit_ts.
+    """
+    records: dict[str, StateResult] = {}
+    namespace, agent_id, commit_ts = "", "", 0
+    for event in events:
+        namespace, agent_id, commit_ts = event.namespace, event.agent_id, event.commit_ts
+        for operation in event.operations:
+            if operation.mark is not None:
+                records = _records_after(operation.mark, records)
+                continue
+            # A trimmed value was replaced later.
+            if operation.trimmed:
+                continue
+            if operation.deleted or operation.erased:
+                records.pop(operation.key, None)
+                continue
+            records[operation.key] = StateResult(
+                value=operation.value,
+                version=operation.version,
+                commit_ts=commit_ts,
+                exists=True,
+                key=operation.key,
+                committed_at=event.committed_at,
+                served_at=commit_ts,
+            )
+    return Snapshot(namespace, agent_id, commit_ts, dict(sorted(records.items())))
+
+
+def _records_after(mark: Mark, records: dict[str, StateResult]) -> dict[str, StateResult]:
+    """Returns the records that a mark leaves in place."""
+    if isinstance(mark, RemovalMark):
+        return {}
+    if not isinstance(mark, ErasureMark):
+        return records
+    # What a fork inherited is not erased in its parent's events.
+    return {
+        key: record
+        for key, record in records.items()
+        if not (key == mark.key if mark.key else key.startswith(mark.prefix))
+        or 0 < mark.before <= record.commit_ts
+    }

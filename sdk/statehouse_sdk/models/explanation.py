@@ -226,6 +226,8 @@ def _write_text(operation: Operation, explanation: Explanation) -> str:
     place = one_line(f"{operation.agent_id}/{operation.key} v{operation.version}")
     if operation.deleted:
         return f"{place} deleted"
+    if operation.erased or operation.trimmed:
+        return f"{place} {'erased' if operation.erased else 'trimmed'}"
     names = explanation.agent_id, explanation.key
     if operation.value is None and (operation.agent_id, operation.key) != names:
         return place  # It may be null, or left out.

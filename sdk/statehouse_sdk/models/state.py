@@ -1,4 +1,4 @@
-"""Describes results of reads, points in history, and the state that events come to."""
+"""Describes results of reads, snapshots and points in history."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from statehouse_sdk.errors import InvalidRequestError
 from statehouse_sdk.values import Preview as Preview
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
-    from statehouse_sdk.models.events import ReplayEvent
     from statehouse_sdk.values import StateValue
 
 
@@ -168,34 +167,6 @@ class Snapshot(Facts):
     agent_id: str
     commit_ts: int
     records: Mapping[str, StateResult]
-
-
-def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
-    """The state of an agent after its events, from its first one on, in commit order.
-
-    A fork's events begin with its ancestors'. The snapshot has the last event's commit_ts.
-    """
-    records: dict[str, StateResult] = {}
-    namespace, agent_id, commit_ts = "", "", 0
-    for event in events:
-        namespace, agent_id, commit_ts = event.namespace, event.agent_id, event.commit_ts
-        for operation in event.operations:
-            # A trimmed value was replaced later.
-            if operation.mark is not None or operation.trimmed:
-                continue
-            if operation.deleted:
-                records.pop(operation.key, None)
-                continue
-            records[operation.key] = StateResult(
-                value=operation.value,
-                version=operation.version,
-                commit_ts=commit_ts,
-                exists=True,
-                key=operation.key,
-                committed_at=event.committed_at,
-                served_at=commit_ts,
-            )
-    return Snapshot(namespace, agent_id, commit_ts, dict(sorted(records.items())))
 
 
 def state_hash(snapshot: Snapshot) -> bytes:

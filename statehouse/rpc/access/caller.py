@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from statehouse_proto.v2.state_pb2 import CommitRequest
 
     from statehouse.core.model import Operation, Transaction
+    from statehouse.core.read_rows import CursorRow
     from statehouse.rpc.access.guard import Guard
     from statehouse.rpc.access.identity import Context
     from statehouse.rpc.access.quotas import Excess
@@ -290,10 +291,13 @@ class KnownCaller(Caller):
                 self._check_merged(rights, operation, contained)
 
     def _check_cursor(self, rights: Rights, operation: Operation) -> None:
-        """Lets nobody move the cursor of another reader, who would miss events."""
+        """Lets nobody move or delete the cursor of another reader, who would miss events."""
         namespace, name = operation.namespace, operation.key
         with self._guard.backend.applied() as view:
-            owner = view.cursor_owner(namespace, name)
+            cursor, owner = view.cursor(namespace, name), view.cursor_owner(namespace, name)
+        if not operation.value and not _may_see(cursor, rights, namespace):
+            # The error must not name the agent that the cursor follows.
+            raise self._denied(Need(access.READ, namespace, "", False))
         need = Need(access.WRITE, namespace, "", False)
         if owner not in ("", self.user) and not rights.allow(need):
             raise self._denied(need)
@@ -330,3 +334,13 @@ class KnownCaller(Caller):
                     f"the first admin is whoever makes the first rule, and that is you: "
                     f"statehousectl access user {self.user} --role {access.ADMIN}",
                 )
+
+
+def _may_see(cursor: CursorRow | None, rights: Rights, namespace: str) -> bool:
+    """Whether a user may read what a cursor follows.
+
+    Any reader may see that a cursor is gone: the retry of a deletion finds it so.
+    """
+    if cursor is None or not cursor.exists:
+        return rights.may_read_any_of(namespace)
+    return rights.may_read(namespace, cursor.agent_id)

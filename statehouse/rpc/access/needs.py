@@ -203,8 +203,9 @@ def _of_mark(operation: Operation) -> Iterator[Need]:
         yield Need(ADMIN, namespace, "", False)
     elif agent_id == marks.CURSORS:
         mark = marks.mark_of(agent_id, key, operation.kind, operation.value)
-        followed = mark.agent_id if isinstance(mark, marks.Cursor) else ""
-        yield Need(READ, namespace, followed, bool(followed))
+        # A deletion names no agent: the caller checks it against the stored cursor.
+        if isinstance(mark, marks.Cursor) and not mark.deleted:
+            yield Need(READ, namespace, mark.agent_id, bool(mark.agent_id))
     elif key in (marks.REMOVED, marks.ERASED):
         yield Need(ERASE, namespace, agent_id)
     else:

@@ -11,7 +11,7 @@ from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse.core import marks
-from statehouse.core.codec import ERASED, TRIMMED_VALUE
+from statehouse.core.codec import ERASED, OMITTED, TRIMMED_VALUE
 from statehouse.core.model import Kind, Metadata
 from statehouse.rpc.wire.marks import fill_event_mark, names_to_wire
 from statehouse.rpc.wire.previews import Preview, fill_preview
@@ -129,7 +129,8 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.erased = True
     elif isinstance(operation.value, Preview):
         fill_preview(message.value, operation.kind, operation.value)
-    elif operation.kind == _JSON:
+    elif operation.kind == _JSON or (operation.kind == _BYTES and operation.value is OMITTED):
+        # Empty JSON is no valid value, so clients read it as omitted. Empty bytes would be one.
         message.value.json = operation.value
     elif operation.kind == _BYTES:
         message.value.raw = operation.value

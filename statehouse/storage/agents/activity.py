@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from statehouse.core import marks
+from statehouse.core.codec import OMITTED
 from statehouse.core.keys import Table, agent_key, number_of, run_key, u64
 from statehouse.core.read_rows import ActiveAgent, ActiveRun
 from statehouse.storage.agents.recent import (
@@ -173,7 +174,7 @@ class Activity:
             and (row.agent_id.startswith(name) if is_folder else row.agent_id == name)
         ][:_OPERATIONS_SHOWN]
         values = [
-            self._events.value(row, commit_ts) if marks.is_mark(row.agent_id, row.key) else b""
+            self._events.value(row, commit_ts) if marks.is_mark(row.agent_id, row.key) else OMITTED
             for row in rows
         ]
         return structs.replace(event, rows=rows, values=values)

@@ -10,12 +10,15 @@ from hashlib import sha256
 import pytest
 from statehouse_sdk.models import text
 from statehouse_sdk.models.events import (
+    ErasureMark,
     LabelMark,
     Metadata,
     Operation,
+    RemovalMark,
     ReplayEvent,
+    replay_state,
 )
-from statehouse_sdk.models.state import Snapshot, StateResult, replay_state, state_hash
+from statehouse_sdk.models.state import Snapshot, StateResult, state_hash
 
 MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 WHEN = "2026-03-04 05:06:07Z  ts=34"
@@ -153,6 +156,20 @@ def test_events_leave_the_state_they_tell_of():
     }
     assert list(state.records) == ["a", "b", "ü"]
     assert (state.namespace, state.agent_id, state.commit_ts) == ("default", "a", 8)
+
+
+@pytest.mark.parametrize(
+    ("operation", "keys"),
+    [
+        (Operation("", None, 1, mark=RemovalMark()), []),
+        (Operation("b", None, 4, erased=True), ["a", "ü"]),
+        (Operation("", None, 1, mark=ErasureMark(key="b")), ["a", "ü"]),
+        (Operation("", None, 1, mark=ErasureMark(prefix="ü")), ["a", "b"]),
+        (Operation("", None, 1, mark=ErasureMark(before=5)), ["b", "ü"]),
+    ],
+)
+def test_replay_state_applies_removals_and_erasures(operation, keys):
+    assert list(replay_state([*EVENTS, committed(9, operation)]).records) == keys
 
 
 def test_no_events_leave_nothing():

@@ -50,6 +50,15 @@ def keys(view, agent="a", at=None):
     return [key for key in view.keys("default", agent, at=at) if key]
 
 
+def test_the_value_before_a_second_write_of_one_commit_reads_as_erased(store, writer):
+    store.commit(writer.submit(write("k", b"1"), write("k", b"2")))
+    erase(store, writer, key="k")
+    with store.view() as view:
+        event, _ = view.events("default", "a", with_before=True)
+    _, before = event.context.before
+    assert (before.version, before.kind, before.value, before.erased) == (1, 0, b"", True)
+
+
 def test_no_row_holds_it_any_more(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("other", b'"open"')))
     store.commit(writer.submit(write("k", b'"secret too"')))

@@ -250,6 +250,17 @@ def test_an_explanation_leads_from_a_value_back_to_its_roots(tmp_path):
     run(scenario)
 
 
+def test_an_explanation_does_not_send_omitted_bytes_as_empty_bytes(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as node:
+            await node.commit(("a", "k", b""), ("a", "photo", b"x" * 2000))
+            (commit,) = (await ask(node, "Explain", **KEY)).commits
+            kinds = [operation.value.WhichOneof("kind") for operation in commit.event.operations]
+            assert kinds == ["raw", "json"]
+
+    run(scenario)
+
+
 def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
