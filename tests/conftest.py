@@ -12,9 +12,9 @@ import os
 from typing import TYPE_CHECKING, Protocol
 
 import pytest
-from hypothesis import settings
 
 from statehouse.testing import LocalCluster
+from tests.helpers.seeds import configure_hypothesis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,9 +28,7 @@ PATIENT = "oracle"
 
 _numbers = itertools.count(1)
 
-# How long one example takes says more about the machine than about the code.
-settings.register_profile("suite", deadline=None)
-settings.load_profile("suite")
+configure_hypothesis()
 
 
 class StartCluster(Protocol):

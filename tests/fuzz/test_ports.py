@@ -16,6 +16,7 @@ from statehouse_cluster.network import handshake, wire
 
 from statehouse import Statehouse
 from tests.fuzz.targets import seeds
+from tests.helpers.seeds import seeds_of
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -98,9 +99,9 @@ def client_inputs(draw: random.Random, canary: bytes) -> Iterator[bytes]:
 
 
 @pytest.mark.slow
-def test_ports_under_fire_stay_ports(node: LocalCluster, tmp_path: Path) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
+@pytest.mark.seeded
+@pytest.mark.parametrize("seed", seeds_of("test_ports_under_fire_stay_ports"))
+def test_ports_under_fire_stay_ports(node: LocalCluster, tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     marker = tmp_path / "the-canary-sang"
     canary = pickle.dumps(Canary(marker))

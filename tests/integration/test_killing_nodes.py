@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from statehouse import Statehouse
+from tests.helpers.seeds import seeds_of
 from tests.helpers.standstill import Standstill
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import AGENT, Writers, check_record
@@ -39,10 +40,10 @@ def agree(cluster: LocalCluster) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(420)
-def test_random_kills_lose_and_double_nothing(fresh_cluster: StartCluster) -> None:
+@pytest.mark.seeded
+@pytest.mark.parametrize("seed", seeds_of("test_random_kills_lose_and_double_nothing"))
+def test_random_kills_lose_and_double_nothing(fresh_cluster: StartCluster, seed: int) -> None:
     cluster = fresh_cluster(nodes=3)
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
     draw = random.Random(seed)
     with Statehouse(cluster.endpoints, timeout=30) as client:
         writers = Writers(client, 8)

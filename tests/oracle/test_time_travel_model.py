@@ -17,8 +17,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from hypothesis import HealthCheck, given, settings
-from hypothesis import strategies as st
 
 from statehouse.core import limits
 from statehouse.core.errors import Reason
@@ -36,6 +34,7 @@ from statehouse.core.model import Committed, Kind, Metadata
 from statehouse.storage.agents import records
 from tests.helpers.chain import check_chain
 from tests.helpers.naming import named
+from tests.helpers.seeds import seeds_of
 from tests.oracle import model_history
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
@@ -354,8 +353,8 @@ def test_any_log_on_rocksdb():
             assert store.tables() == rows
 
 
-@settings(deadline=None, max_examples=20, suppress_health_check=[HealthCheck.too_slow])
-@given(st.integers(1000))
+@pytest.mark.seeded
+@pytest.mark.parametrize("seed", seeds_of("test_logs_never_seen_before", fresh=100))
 def test_logs_never_seen_before(seed):
     store = MemoryStore()
     rows = compare_log(seed, store)

@@ -53,6 +53,19 @@ def test_a_part_ends_with_the_first_violation(soak, tmp_path):
     assert "chaos: an acknowledged write is lost" in soak.text_of(report)
 
 
+def test_a_failed_randomized_test_is_reported_with_its_seed(soak, tmp_path, monkeypatch):
+    seeds = []
+
+    def run(*arguments, **environment):
+        seeds.append(environment["TEST_SEED"])
+        return "1 failed, 2 passed in 1.0s", 1
+
+    monkeypatch.setattr(soak, "_run", run)
+    part = soak.run_part("randomized tests", tmp_path, 60, random.Random(1))
+    assert part.figures["tests"] == 2
+    assert part.violations[0].startswith(f"reproduce: TEST_SEED={seeds[0]} python -m pytest")
+
+
 def test_doing_too_little_is_red(soak):
     part = soak.Part(minutes=10, figures=soak.Counter(faults=39, operations=100_000))
     assert soak.too_little("chaos", part) == ["too little: 39 faults in 10 minutes of chaos"]

@@ -1,0 +1,46 @@
+"""Seeds of randomized tests: fixed in the default run, fresh in scripts/soak.
+
+`TEST_SEED=N` replaces the fixed seeds of every randomized test, those of Hypothesis included.
+"""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from pathlib import Path
+
+from hypothesis import core, settings
+from hypothesis.internal.conjecture import providers
+
+FIXED_SEEDS = Path(__file__).resolve().parents[1] / "data" / "fixed_seeds.toml"
+
+
+def fresh_seed() -> int | None:
+    """Returns the seed that the caller chose for this run; None in the default run."""
+    seed = os.environ.get("TEST_SEED")
+    return int(seed) if seed else None
+
+
+def seeds_of(name: str, *, fresh: int = 1) -> list[int]:
+    """Returns the seeds to run a test with.
+
+    Args:
+        name: The test's entry in tests/data/fixed_seeds.toml.
+        fresh: How many consecutive seeds to run from TEST_SEED on, if that is set.
+    """
+    first = fresh_seed()
+    if first is None:
+        return tomllib.loads(FIXED_SEEDS.read_text())[name]
+    return list(range(first, first + fresh))
+
+
+def configure_hypothesis() -> None:
+    """Makes the examples that Hypothesis generates depend on the test and TEST_SEED alone."""
+    seed = core.global_force_seed = fresh_seed()
+    # No deadline: how long one example takes says more about the machine than about the code.
+    settings.register_profile("suite", deadline=None, derandomize=seed is None, database=None)
+    settings.load_profile("suite")
+    # Hypothesis also draws constants from the source of all imported modules, so its examples would
+    # depend on which tests ran before. It has no setting for that.
+    if hasattr(providers, "_get_local_constants"):
+        providers._get_local_constants = lambda: providers._local_constants
