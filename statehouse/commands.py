@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 
 _log = Log("certificates")
 
+_EPOCH_MAX = 2**52
+"""Epochs stay exact where JSON numbers are floats."""
+
 _REFUSALS = (
     BackupRefused,
     CertificatesRefused,
@@ -149,6 +152,16 @@ def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
     return NodeCertificates(folder, settings.name, hosts, _log.info, _log.warning, names)
 
 
+_after_epoch_option = click.option(
+    "--after-epoch",
+    type=click.IntRange(0, _EPOCH_MAX),
+    default=0,
+    metavar="EPOCH",
+    help="The highest epoch of any earlier cluster with this data. Fencing tokens are above it, "
+    "whatever the clock says.",
+)
+
+
 @click.command()
 @click.option(
     "--from",
@@ -164,12 +177,14 @@ def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
 @click.option(
     "--without-log", is_flag=True, help="Leave out a damaged log: what only it has is lost."
 )
+@_after_epoch_option
 @settings
 def recover(
     source: Path,
     new_cluster: bool,
     although_removed: bool,
     without_log: bool,
+    after_epoch: int,
     file: Path | None,
     **flags: object,
 ) -> None:
@@ -187,7 +202,7 @@ def recover(
         _check_lost(survivor, settings)
         if new_cluster:
             _check_removed(survivor, although_removed)
-            _make_cluster(source, settings, without_log)
+            _make_cluster(source, settings, without_log, after_epoch)
         else:
             click.echo(
                 "If most members still have their disks, start them: nothing is lost then. Else "
@@ -226,13 +241,18 @@ def _check_removed(survivor: new_cluster.Survivor, although_removed: bool) -> No
         )
 
 
-def _make_cluster(source: Path, settings: config.NodeConfig, without_log: bool) -> None:
-    cluster_id, head = new_cluster.make_cluster(
-        source, settings.data_dir, without_log=without_log, **_sole_member(settings)
+def _make_cluster(
+    source: Path, settings: config.NodeConfig, without_log: bool, after_epoch: int
+) -> None:
+    cluster = new_cluster.make_cluster(
+        source,
+        settings.data_dir,
+        without_log=without_log,
+        after_epoch=after_epoch,
+        **_sole_member(settings),
     )
     click.echo(
-        f"{_described(settings, cluster_id, head)}\n{source} is as it was. Never start an old "
-        "member again."
+        f"{_described(settings, cluster)}\n{source} is as it was. Never start an old member again."
     )
 
 
@@ -253,7 +273,7 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
     }
 
 
-def _described(settings: config.NodeConfig, cluster_id: str, head: Head) -> str:
+def _described(settings: config.NodeConfig, cluster: new_cluster.NewCluster) -> str:
     then = (
         ", then add members with empty data directories."
         if settings.peer_address
@@ -262,7 +282,8 @@ def _described(settings: config.NodeConfig, cluster_id: str, head: Head) -> str:
     )
     return (
         f"{settings.data_dir.absolute()} holds {settings.name}, the only member of the new cluster "
-        f"{cluster_id}, up to commit {_shown(head)}\n"
+        f"{cluster.cluster_id}, up to commit {_shown(cluster.head)}\n"
+        f"Its fencing tokens have epoch {cluster.epoch}: keep that for --after-epoch next time.\n"
         f"Start {settings.name} with these settings{then}"
     )
 
@@ -297,12 +318,14 @@ def _point(text: str) -> int | datetime:
     help="What `statehousectl -o json erase` wrote since the backup; it is erased again.",
 )
 @click.option("--no-erasures", is_flag=True, help="Nothing was erased since the backup.")
+@_after_epoch_option
 @settings
 def restore(
     backup: Path,
     at: int | datetime | None,
     erasures: Path | None,
     no_erasures: bool,
+    after_epoch: int,
     file: Path | None,
     **flags: object,
 ) -> None:
@@ -320,13 +343,19 @@ def restore(
     settings = load(file, flags).config
     try:
         missing = read_list(erasures) if erasures else []
-        cluster_id, head = restoring.restore(
-            backup, settings.data_dir, at=at, erasures=missing, **_sole_member(settings)
+        cluster = restoring.restore(
+            backup,
+            settings.data_dir,
+            at=at,
+            erasures=missing,
+            after_epoch=after_epoch,
+            warn=lambda line: click.echo(f"Warning: {line}", err=True),
+            **_sole_member(settings),
         )
     except _REFUSALS as error:
         raise click.ClickException(str(error)) from None
     click.echo(
-        f"{_described(settings, cluster_id, head)}\n"
+        f"{_described(settings, cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
 

@@ -8,6 +8,7 @@ trust the new one who know the old one only, so files may be copied in any order
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import tempfile
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from statehouse_proto import certificates
 from statehouse_proto.certificates import KeyPair
+from statehouse_proto.durability import sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -80,8 +82,11 @@ class Authority:
             authority.make_admin()
             try:
                 made.rename(place)
-            except OSError:
+            except OSError as error:
+                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR):
+                    raise
                 raise AuthorityRefused(f"{folder} is there already, and not empty") from None
+        sync_directory(place.parent)
         authority.folder = folder
         return authority
 
@@ -199,7 +204,9 @@ class Authority:
 
 def _write(path: Path, data: bytes, *, secret: bool = False) -> None:
     """Writes a file whole or not at all; a secret one is its owner's alone from the beginning."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.parent.exists():
+        path.parent.mkdir(parents=True)
+        sync_directory(path.parent.parent)
     written = path.with_name(f"{path.name}.new")
     written.unlink(missing_ok=True)
     number = os.open(written, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644)
@@ -208,6 +215,8 @@ def _write(path: Path, data: bytes, *, secret: bool = False) -> None:
         file.flush()
         os.fsync(number)
     written.replace(path)
+    # A new ca.key must not reach the disk before the ca.crt that names it.
+    sync_directory(path.parent)
 
 
 def _shown(host: str) -> str:

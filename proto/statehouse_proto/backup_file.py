@@ -26,6 +26,11 @@ FORMAT: Final = 1
 STORE_FORMAT: Final = 4
 FEATURE_LEVEL: Final = 6
 """What this release restores at most: the format of a database, and its feature level."""
+STALE: Final = (
+    "STALE: it was taken with --stale, so it may lack commits and erasures that were acknowledged "
+    "before it began"
+)
+"""What every command says of a backup that is labelled as stale."""
 _KIND: Final = "statehouse backup"
 _MANIFEST: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"
@@ -75,6 +80,8 @@ class Manifest:
     """Where the backup ends that this one goes on from; 0: it needs no other."""
     level: int = 0
     """The feature level of the cluster."""
+    stale: bool = False
+    """Whether it was taken without proof that it holds all commits acknowledged before."""
     files: tuple[StoredFile, ...] = field(repr=False)
 
 
@@ -152,6 +159,9 @@ class Writer:
             self._places.keys() - {file.entry for file in manifest.files if not file.backup}
         )
         document = {"kind": _KIND, "format": FORMAT} | asdict(manifest)
+        if not manifest.stale:
+            # Earlier releases reject unknown fields: they can read all but the labelled ones.
+            del document["stale"]
         text = json.dumps(document, indent=1).encode()
         self._whole(_MANIFEST, text)
         self._sums[_MANIFEST] = sha256(text).hexdigest()

@@ -79,5 +79,11 @@ class Nodes:
 
     @property
     def is_well(self) -> bool:
-        """Whether all nodes answer and one leads."""
-        return bool(self.leader) and len(self.up) == len(self.found)
+        """Whether all nodes answer, serve and follow one leader."""
+        leader = self.leader
+        following = [
+            status
+            for status in self.up
+            if status.lifecycle == "serving" and status.leader_name == leader
+        ]
+        return bool(leader) and len(following) == len(self.found)

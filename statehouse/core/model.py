@@ -145,8 +145,8 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
 class Origin(Struct, frozen=True, array_like=True, gc=False):
     """Where a history comes from that another cluster began."""
 
-    restores: int = 0
-    """How often it went over to a new cluster."""
+    epoch: int = 0
+    """The first number of fencing tokens; each restore or recovery raises it."""
     cluster_id: str = ""
     """The cluster before this one."""
     commit_ts: int = 0

@@ -84,6 +84,17 @@ class Survivor:
     log_term: int
 
 
+@dataclass(frozen=True, slots=True)
+class NewCluster:
+    """The result of a restore or a recovery."""
+
+    cluster_id: str
+    head: Head
+    """Its last commit."""
+    epoch: int
+    """The first number of its fencing tokens."""
+
+
 def examine(source: Path, *, without_log: bool = False) -> Survivor:
     """What a stopped member's directory holds; nothing in it is changed.
 
@@ -157,11 +168,11 @@ def make_cluster(
     client_address: str,
     now_us: Callable[[], int],
     without_log: bool = False,
-) -> tuple[str, Head]:
+    after_epoch: int = 0,
+) -> NewCluster:
     """Makes `target` the data directory of a new cluster's only member; `source` stays as it is.
 
-    Returns the new cluster's id and its last commit. Raises as `examine` does; `target` is empty
-    again then.
+    after_epoch: see `take_over`. Raises as `examine` does; `target` is empty again then.
     """
     _check_target(source, target)
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
@@ -172,17 +183,18 @@ def make_cluster(
             target,
             member,
             size_bytes,
-            lambda data: _copy(source, data, member, identity, now_us, without_log),
+            lambda data: _copy(source, data, member, identity, now_us, without_log, after_epoch),
         )
 
 
 def found(
-    target: Path, member: Member, size_bytes: int, fill: Callable[[DataDirectory], Head]
-) -> tuple[str, Head]:
+    target: Path, member: Member, size_bytes: int, fill: Callable[[DataDirectory], tuple[Head, int]]
+) -> NewCluster:
     """Makes `target` the data directory of a cluster that has only this member.
 
-    fill: writes the state and a journal of `size_bytes` there, and returns the last commit. If it
-    fails, `target` is as it was: empty, or not there. What a killed process left is made anew.
+    fill: writes the state and a journal of `size_bytes` there, and returns the last commit and the
+    epoch. If it fails, `target` is as it was: empty, or not there. What a killed process left is
+    made anew.
     """
     was_there = target.exists()
     if was_there:
@@ -198,7 +210,7 @@ def found(
                     _remove(path)
             check_room(target, size_bytes)
             sync_tree(target)
-            head = fill(directory)
+            head, epoch = fill(directory)
             sync_tree(target)
             cluster_id = cluster_id_of((member,))
             directory.store(
@@ -220,15 +232,25 @@ def found(
                 with suppress(OSError):
                     target.rmdir()
             raise
-    return cluster_id, head
+    return NewCluster(cluster_id, head, epoch)
 
 
 def take_over(
-    journal: Journal, store: state_store.StateStore, member: Member, cluster_id: str
-) -> Head:
-    """Lets a new cluster of this member go on where the one of this id ended; ends all leases."""
+    journal: Journal,
+    store: state_store.StateStore,
+    member: Member,
+    cluster_id: str,
+    after_epoch: int,
+) -> None:
+    """Lets a new cluster of this member go on where the one of this id ended; ends all leases.
+
+    Commit numbers are used again from here on, so fencing tokens need a higher epoch. The data
+    cannot know of other clusters that were made from it. The clock orders those, and `after_epoch`,
+    the highest epoch known to the operator, does so without a clock (docs/decisions/0033).
+    """
     recovery.make_sole_member(journal, store, member)
-    origin = Origin(store.origin.restores + 1, cluster_id, store.head.commit_ts)
+    epoch = max(store.origin.epoch + 1, after_epoch + 1, store.now_us() // 1000)
+    origin = Origin(epoch, cluster_id, store.head.commit_ts)
     with store.view() as view:
         leases = [Ending(key, lease.renewed_at) for key, lease in view.timers.leases()]
     for start in range(0, len(leases), limits.ENDINGS_MAX):
@@ -236,7 +258,6 @@ def take_over(
         append(store, codec.encode_submission(Submission(0, 0, b"", endings=endings)))
     store.set_origin(origin)
     journal.reset(*store.position())
-    return store.head
 
 
 def append(store: state_store.StateStore, *commands: bytes) -> Sequence[Answer]:
@@ -269,7 +290,8 @@ def _copy(
     identity: Identity,
     now_us: Callable[[], int],
     without_log: bool,
-) -> Head:
+    after_epoch: int,
+) -> tuple[Head, int]:
     shutil.copytree(source / "state", directory.state, dirs_exist_ok=True)
     if (source / OWN_AUTHORITY).exists():
         shutil.copytree(source / OWN_AUTHORITY, directory.path / OWN_AUTHORITY, dirs_exist_ok=True)
@@ -282,7 +304,8 @@ def _copy(
         closing(_copy_log(source, directory.journal, store.position(), without_log)) as journal,
     ):
         recovery.reconcile(journal, store.position(), installing, _ignore)
-        return take_over(journal, store, member, identity.cluster_id)
+        take_over(journal, store, member, identity.cluster_id, after_epoch)
+        return store.head, store.origin.epoch
 
 
 def _copy_log(source: Path, folder: Path, applied: Position, without_log: bool) -> Journal:

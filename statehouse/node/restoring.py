@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRefused
-from statehouse_proto.backup_file import BackupRefused, Reader
+from statehouse_proto.backup_file import STALE, BackupRefused, Reader
 
 from statehouse.core.codec import STORE_FORMAT
+from statehouse.core.model import Refused
 from statehouse.node.erasing_again import erase_again
-from statehouse.node.new_cluster import commit_mark, found, take_over
+from statehouse.node.new_cluster import RecoveryRefused, commit_mark, found, take_over
 from statehouse.storage.files.migration import migrate
 from statehouse.storage.files.opening import read_state
 from statehouse.storage.files.rewinding import rewind
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from statehouse.core.codec import Head
     from statehouse.node.erasing_again import PastErasure
+    from statehouse.node.new_cluster import NewCluster
 
 
 def restore(
@@ -39,17 +41,19 @@ def restore(
     now_us: Callable[[], int],
     at: int | datetime | None = None,
     erasures: Sequence[PastErasure] = (),
-) -> tuple[str, Head]:
+    after_epoch: int = 0,
+    warn: Callable[[str], None] = lambda _line: None,
+) -> NewCluster:
     """Makes `target` the data directory of a new cluster's only member, with what a backup holds.
 
     at: the last commit to restore, or the time up to which; None: all of them.
     erasures: done again where the restored history does not have them.
-    Returns the new cluster's id and its last commit. Raises BackupRefused, RecoveryRefused,
-    StoreRefused or OSError; `target` is removed then.
+    after_epoch: see `take_over`. warn: is called if the backup is labelled as stale.
+    Raises BackupRefused, RecoveryRefused, StoreRefused or OSError; `target` is removed then.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
-    def fill(directory: DataDirectory) -> Head:
+    def fill(directory: DataDirectory) -> tuple[Head, int]:
         folder = _unpacked(reader, directory.incoming / "backup")
         rules = [] if at is None else rewind(folder, at)
         journal = Journal.open(directory.journal, RealFiles(), report=lambda _line: None)
@@ -57,13 +61,15 @@ def restore(
         try:
             store.install(folder)
             journal.reset(*store.position())
-            take_over(journal, store, member, reader.manifest.cluster_id)
+            take_over(journal, store, member, reader.manifest.cluster_id, after_epoch)
             for namespace, rule in rules:
                 # `verify` takes nothing for trimmed that no rule was for.
-                commit_mark(store, namespace, "", rule, "it had trimmed what was restored")
+                answer = commit_mark(store, namespace, "", rule, "it had trimmed what was restored")
+                if isinstance(answer, Refused):
+                    raise RecoveryRefused(f"a retention rule cannot be recorded: {answer.message}")
             erase_again(store, erasures)
             journal.reset(*store.position())
-            return store.head
+            return store.head, store.origin.epoch
         except SnapshotRefused as error:
             raise BackupRefused(f"{backup} cannot be used: {error}") from None
         finally:
@@ -73,6 +79,8 @@ def restore(
     with Reader(backup) as reader:
         reader.check_known()
         reader.find_all()
+        if reader.manifest.stale:
+            warn(f"{backup} is {STALE}")
         size_bytes = sum(file.size_bytes for file in reader.manifest.files)
         return found(target, member, size_bytes, fill)
 

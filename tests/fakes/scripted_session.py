@@ -69,7 +69,7 @@ class ScriptedSession(Session):
 
     def _answer(self, method, request):
         if method.name == "Status" and "Status" not in self._script:
-            return cluster.StatusResponse()
+            return cluster.StatusResponse(role=cluster.ROLE_LEADER)
         self.asked[method.name].append(_copy(method.name, request))
         answer = self._script[method.name].popleft()
         if isinstance(answer, BaseException):

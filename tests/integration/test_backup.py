@@ -67,7 +67,9 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
         status = client.cluster_status()
         assert [member.name for member in status.members] == ["n1"]
         assert status.cluster_id != before.cluster_id
-        assert (status.restores, status.restored_from) == (1, before.cluster_id)
+        assert status.restored_from == before.cluster_id
+        with client.lease("scout", "printer") as lease:
+            assert lease.token.epoch == status.epoch > before.epoch
         assert status.restored_at == after - 1
 
         # Two of the old nodes come back: they are a majority, and their cluster lives on beside.

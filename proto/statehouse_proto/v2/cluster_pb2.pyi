@@ -131,7 +131,7 @@ class StatusResponse(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     ERASED_THROUGH_FIELD_NUMBER: _builtins.int
     EXPIRY_FAULT_FIELD_NUMBER: _builtins.int
-    RESTORES_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     RESTORED_FROM_FIELD_NUMBER: _builtins.int
     RESTORED_AT_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ISSUER_FIELD_NUMBER: _builtins.int
@@ -161,8 +161,8 @@ class StatusResponse(_message.Message):
     """The values of erasures up to this commit_ts are in none of the node's files."""
     expiry_fault: _builtins.str
     """Told by the leader only: why values with a ttl do not expire now."""
-    restores: _builtins.int
-    """How often the history went over to a new cluster, by a restore or a recovery."""
+    epoch: _builtins.int
+    """The first number of fencing tokens. 0 until a restore or a recovery raises it."""
     restored_from: _builtins.str
     """The cluster before this one, and the last commit taken over from it."""
     restored_at: _builtins.int
@@ -195,7 +195,7 @@ class StatusResponse(_message.Message):
         level: _builtins.int = ...,
         erased_through: _builtins.int = ...,
         expiry_fault: _builtins.str = ...,
-        restores: _builtins.int = ...,
+        epoch: _builtins.int = ...,
         restored_from: _builtins.str = ...,
         restored_at: _builtins.int = ...,
         certificate_issuer: _builtins.str = ...,
@@ -203,7 +203,7 @@ class StatusResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_at_us", b"certificate_ends_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "restored_at", b"restored_at", "restored_from", b"restored_from", "restores", b"restores", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_at_us", b"certificate_ends_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

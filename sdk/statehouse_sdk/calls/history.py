@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from statehouse_proto.v2 import cluster_pb2
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
@@ -14,6 +16,7 @@ from statehouse_sdk.errors import HistoryReplacedError, HistoryRewrittenError, T
 from statehouse_sdk.models.history import Head, RecentAgents, RecentRuns, Verification
 from statehouse_sdk.models.proofs import Chain
 from statehouse_sdk.session.session import is_stale, method_of
+from statehouse_sdk.transport import status_codes
 from statehouse_sdk.transport.failure import FailedAttempt
 from statehouse_sdk.wire import decode, requests
 
@@ -155,19 +158,32 @@ async def verify(
 ) -> AsyncGenerator[Iterable[Any], None]:
     """Yields the progress of one node that checks its own history.
 
-    A failure is final: another node would start again, on another copy.
+    Without an address, nodes are tried until one responds. After that a failure is final: another
+    node would start again, on another copy.
     """
     retry = session.retry_state("Verify")
-    node = address or (await session.choose_node(retry, leader=False))
-    try:
-        async with aclosing(session.stream("Verify", node, request)) as responses:
-            async for response in responses:
-                bad = response.bad_commit_ts or None
-                yield (decode.facts_of(Verification, response, address=node, bad_commit_ts=bad),)
-    except FailedAttempt as failure:
-        if address is None:
-            session.note_failure(node, failure)
-        raise failure.error from None
+    while True:
+        node = address or (await session.choose_node(retry, leader=False))
+        last: Verification | None = None
+        try:
+            if not address:
+                # The check has no deadline, so a node that hangs must be skipped before it.
+                timeout_s = retry.timeout_s(time.monotonic())
+                await session.call("Status", cluster_pb2.StatusRequest(), node, timeout_s)
+            async with aclosing(session.stream("Verify", node, request)) as responses:
+                async for response in responses:
+                    bad = response.bad_commit_ts or None
+                    last = decode.facts_of(Verification, response, address=node, bad_commit_ts=bad)
+                    yield (last,)
+            if last is None or not last.finished:
+                raise status_codes.stream_ended(node)
+            return
+        except FailedAttempt as failure:
+            if not address:
+                session.note_failure(node, failure)
+            if address or last is not None:
+                raise failure.error from None
+            await session.pause_or_raise(retry, failure)
 
 
 class _ChainPosition:

@@ -37,9 +37,8 @@ _LOST: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
     """Takes a lease; waits up to `wait_s` for its holder, then raises LeaseHeldError."""
     give_up_at_s = time.monotonic() + wait_s
-    if session.restores is None:
-        # Asked before the lease is taken, so that a failure leaves nothing held.
-        session.restores = (await session.status()).restores
+    # Asked before the lease is taken, so that a failure leaves nothing held.
+    lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
         tx = TransactionBuffer(lease.namespace, None, None)
@@ -60,8 +59,7 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
             lease.begin(commit_ts, sent_s)
             # When the answer took longer than the ttl, the lease may be over already.
             if time.monotonic() < sent_s + lease.ttl or await renew(session, lease) is not None:
-                break
-    lease.restores = session.restores
+                return
 
 
 async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> None:

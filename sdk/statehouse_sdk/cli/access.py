@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from statehouse_proto.durability import sync_directory
 
 from statehouse_sdk.cli import output
 from statehouse_sdk.cli.settings import Settings, command, duration, reason_option
@@ -169,6 +170,9 @@ def _private_file(file: Path) -> Iterator[TextIO]:
     try:
         with open(number, "w", encoding="utf-8") as opened:
             yield opened
+            opened.flush()
+            os.fsync(number)
+        sync_directory(file.parent)
     except BaseException:
         file.unlink()
         raise

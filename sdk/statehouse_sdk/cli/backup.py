@@ -11,7 +11,8 @@ from typing import IO, TYPE_CHECKING
 
 import click
 from statehouse_proto import backup_file
-from statehouse_proto.backup_file import BackupRefused, Manifest, Reader, Writer
+from statehouse_proto.backup_file import STALE, BackupRefused, Manifest, Reader, Writer
+from statehouse_proto.durability import sync_directory
 
 from statehouse_sdk.cli import output
 from statehouse_sdk.cli.copying import Copying, progress
@@ -46,10 +47,16 @@ def backup() -> None:
     help="An earlier backup in the same folder: leave out what it holds.",
 )
 @click.option("--node", default="", help="The member to copy from; by default a follower.")
-def create(settings: Settings, target: str, since: Path | None, node: str) -> None:
+@click.option(
+    "--stale",
+    is_flag=True,
+    help="Work without a quorum. The backup may lack acknowledged commits, and is labelled so.",
+)
+def create(settings: Settings, target: str, since: Path | None, node: str, stale: bool) -> None:
     """Write a backup to FILE, or to standard output for "-".
 
-    FILE appears when it is whole. If the command is broken off, give it again: it goes on.
+    It contains every commit acknowledged before the command began, or the command fails. FILE
+    appears when it is whole. If the command is broken off, give it again: it goes on.
     """
     if target == "-" and sys.stdout.isatty():
         raise click.UsageError("standard output is a terminal: give a file, or redirect it")
@@ -61,12 +68,13 @@ def create(settings: Settings, target: str, since: Path | None, node: str) -> No
         )
     try:
         earlier = None if since is None else _earlier(since, target)
-        copying = Copying(settings.client, settings.timeout_s, node, earlier)
+        copying = Copying(settings.client, settings.timeout_s, node, earlier, stale=stale)
         manifest = _write_output(copying) if target == "-" else _write_file(copying, Path(target))
     except BackupRefused as error:
         raise click.ClickException(str(error)) from None
     if target == "-":
         output.note(_described(manifest))
+        _warn_if_stale("the backup", manifest)
     else:
         _show(settings, Path(target), manifest)
 
@@ -78,27 +86,33 @@ def verify(settings: Settings, file: Path) -> None:
     try:
         with Reader(file) as reader:
             reader.check_known()
-            total_bytes = sum(file.size_bytes for file in reader.manifest.files)
-            with progress("checking", total_bytes) as add:
-                for size_bytes in reader.check():
-                    add(size_bytes)
+            _check(reader, "checking")
     except BackupRefused as error:
         raise click.ClickException(str(error)) from None
     _show(settings, file, reader.manifest)
+
+
+def _check(reader: Reader, text: str) -> None:
+    """Reads every byte that a backup needs; raises BackupRefused for a wrong one."""
+    reader.find_all()
+    with progress(text, sum(file.size_bytes for file in reader.manifest.files)) as add:
+        for size_bytes in reader.check():
+            add(size_bytes)
 
 
 def _earlier(since: Path, target: str) -> tuple[Path, Manifest]:
     if target != "-" and Path(target).resolve().parent != since.resolve().parent:
         raise click.UsageError(f"{target} will need {since}: write it to the same folder")
     with Reader(since) as reader:
-        reader.find_all()
+        # Corruption there would be inherited by every later backup.
+        _check(reader, f"checking {since}")
         return since, reader.manifest
 
 
 def _write_output(copying: Copying) -> Manifest:
     try:
         manifest = copying.run(Writer(sys.stdout.buffer), [])
-        sys.stdout.buffer.flush()
+        output.sync_stdout()
     except OSError as error:
         output.note(f"the backup is not whole, its output broke off: {error.strerror}")
         raise
@@ -122,9 +136,7 @@ def _write_file(copying: Copying, target: Path) -> Manifest:
             f"{part} cannot be written: {error.strerror}; mend that and give the command again, "
             "and it goes on, or delete the file"
         ) from None
-    folder = os.open(target.parent, os.O_RDONLY)
-    os.fsync(folder)
-    os.close(folder)
+    sync_directory(target.parent)
     return manifest
 
 
@@ -158,8 +170,16 @@ def _show(settings: Settings, file: Path, manifest: Manifest) -> None:
         "committed_at": _moment(manifest),
         "since_commit_ts": manifest.since_commit_ts,
         "needs": _needed(manifest),
+        "stale": manifest.stale,
     }
-    settings.show(facts, f"{file} is whole: {_described(manifest)}")
+    verdict = "is intact but stale" if manifest.stale else "is whole"
+    settings.show(facts, f"{file} {verdict}: {_described(manifest)}")
+    _warn_if_stale(str(file), manifest)
+
+
+def _warn_if_stale(name: str, manifest: Manifest) -> None:
+    if manifest.stale:
+        output.note(f"Warning: {name} is {STALE}")
 
 
 def _described(manifest: Manifest) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from itertools import combinations
 from typing import TYPE_CHECKING
 
 import click
@@ -53,7 +54,17 @@ def status(settings: Settings) -> None:
     strangers = _strangers(settings, first)
     followed = {(node.cluster_id, node.leader_name) for node in nodes.values() if node is not None}
     leaders = sorted({name for _, name in followed if name})
-    sound = None not in nodes.values() and len(followed) == len(leaders) == 1 and not strangers
+    leading = [node for node in nodes.values() if node is not None and node.role == "leader"]
+    troubles = [*_troubles(first, nodes, silent, leaders), *_divergences(nodes), *strangers]
+    troubles += [
+        f"{member.name} cannot take the state of the cluster: {member.problem}"
+        for leader in leading
+        for member in leader.members
+        if member.problem
+    ]
+    if not troubles and not (len(followed) == 1 and [node.name for node in leading] == leaders):
+        troubles.append("the leader is changing: ask again in a few seconds")
+    sound = not troubles
     if settings.json:
         members = [
             {"name": name, "answers": node is not None, **(node.to_dict() if node else {})}
@@ -65,14 +76,10 @@ def status(settings: Settings) -> None:
         output.line(f"Cluster: {first.cluster_id}\nLeader: {', '.join(leaders) or 'none'}")
         output.line(f"Feature level: {first.level}{_held_back(first)}")
         _show_nodes(first, nodes)
-    leading = [node for node in nodes.values() if node is not None and node.role == "leader"]
-    for member in (member for leader in leading for member in leader.members if member.problem):
-        output.note(f"{member.name} cannot take the state of the cluster: {member.problem}")
     for fault in (leader.expiry_fault for leader in leading if leader.expiry_fault):
         output.note(fault)
     if not sound:
-        told = "; ".join([*_troubles(first, nodes, silent, leaders), *strangers])
-        output.fail(f"not every node answers and follows one leader: {told}")
+        output.fail(f"not every node answers and follows one leader: {'; '.join(troubles)}")
 
 
 def _troubles(
@@ -106,10 +113,36 @@ def _troubles(
             yield _of_two_clusters(first, node)
         elif node.lifecycle in _PHASES:
             yield f"{name} {_PHASES[node.lifecycle]}"
+        elif node.lifecycle != "serving":
+            yield f"{name} is {node.lifecycle} and does not serve"
+        elif disks.get(name, node.node_uuid) != node.node_uuid:
+            yield f"{name} was not reached: another node, {node.name}, answers at its address"
         elif not node.leader_name:
             yield f"{name} knows no leader: its log says whom it reaches"
     if len(leaders) > 1 and len({node.cluster_id for node in nodes.values() if node}) == 1:
         yield f"they follow {' and '.join(leaders)}: ask again in a few seconds"
+
+
+def _divergences(nodes: dict[str, NodeStatus | None]) -> Iterator[str]:
+    """Nodes that are equally far and yet differ in their history or in their members."""
+    serving = [node for node in nodes.values() if node is not None and node.lifecycle == "serving"]
+    for node, other in combinations(serving, 2):
+        if node.cluster_id != other.cluster_id:
+            continue
+        pair = f"{node.name} and {other.name}"
+        if node.commit_ts == other.commit_ts and node.chain_head != other.chain_head:
+            yield f"{pair} differ at commit_ts {node.commit_ts}: run `statehousectl verify`"
+        # Membership entries count from when they are appended, so compare only fully applied logs.
+        ends = {node.applied_index, node.log_last_index, other.applied_index, other.log_last_index}
+        if len(ends) == 1 and _voters(node) != _voters(other):
+            yield (
+                f"{pair} have the same log but different members: replace the node whose "
+                "`cluster members` is wrong"
+            )
+
+
+def _voters(node: NodeStatus) -> set[str]:
+    return {member.node_uuid for member in node.members if member.voter}
 
 
 def _strangers(settings: Settings, first: NodeStatus) -> list[str]:
@@ -211,8 +244,12 @@ def add(settings: Settings, peer_address: str) -> None:
             if step.phase != last_phase and not sys.stderr.isatty():
                 output.note(_progress(step))
             last_phase = step.phase
-    name = member.name if member else peer_address
-    settings.show({"member": member}, f"{name} is a member and votes")
+    if member is None:
+        raise click.ClickException(
+            f"the leader did not confirm that the node at {peer_address} votes: look at "
+            "`cluster members`"
+        )
+    settings.show({"member": member}, f"{member.name} is a member and votes")
 
 
 def _add(client: Statehouse, peer_address: str) -> Iterator[AddProgress]:

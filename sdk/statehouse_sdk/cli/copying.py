@@ -2,6 +2,9 @@
 
 A copy is made of tables that never change. So after a break it goes on with those it has, at
 another node if need be, and a later backup leaves out those of an earlier one.
+
+A node's word that it is current proves nothing: it may be cut off from its peers. So a backup
+begins with a linearizable read of the last commit, and accepts only a copy that contains it.
 """
 
 from __future__ import annotations
@@ -35,19 +38,31 @@ if TYPE_CHECKING:
 _MIB: Final = 1024 * 1024
 _PAUSE_S: Final = 0.5
 _REDRAW_S: Final = 0.2
-_COMMITS_BEHIND_MAX: Final = 10_000
+_CATCH_UP_S: Final = 2.0
+"""How long to wait for the preferred node to apply the last commit, before copying another."""
+_POLL_S: Final = 0.05
 
 
 class Copying:
     """One backup.
 
     timeout_s: gives up after this long without data. node: the member to copy from; "": one that
-    does not lead. earlier: a backup whose tables are left out.
+    does not lead. earlier: a backup whose tables are left out. stale: copies the most advanced node
+    that responds, without a quorum, and labels the backup.
     """
 
     def __init__(
-        self, client: Statehouse, timeout_s: float, node: str, earlier: tuple[Path, Manifest] | None
+        self,
+        client: Statehouse,
+        timeout_s: float,
+        node: str,
+        earlier: tuple[Path, Manifest] | None,
+        *,
+        stale: bool = False,
     ) -> None:
+        self._stale = stale
+        self._required_ts = 0
+        """The last commit that was acknowledged before the backup began."""
         self._client = client
         self._timeout_s = timeout_s
         self._node = node
@@ -64,6 +79,8 @@ class Copying:
     def run(self, writer: Writer, tables: Iterable[StoredFile]) -> Manifest:
         """Writes a whole backup; `tables` are in it already."""
         self._add(tables)
+        if not self._stale:
+            self._required_ts = self._last_acknowledged()
         moved_s = time.monotonic()
         told = ""
         while True:
@@ -83,6 +100,15 @@ class Copying:
                     output.note(f"the copy broke off and goes on: {told}")
                 time.sleep(_PAUSE_S)
 
+    def _last_acknowledged(self) -> int:
+        try:
+            return self._client.head().commit_ts
+        except UnavailableError as error:
+            raise BackupRefused(
+                f"no backup was written, because no leader confirmed the last commit: {error}. If "
+                "the cluster has lost its quorum, --stale saves what a node has, labelled as stale"
+            ) from None
+
     def _add(self, tables: Iterable[StoredFile]) -> None:
         self._tables |= {table.fingerprint: table for table in tables if table.fingerprint}
 
@@ -92,6 +118,8 @@ class Copying:
         copy = next(parts, None)
         if not isinstance(copy, StateCopy):
             raise ProtocolError(f"{node.name} does not say what it copies")
+        if copy.commit_ts < self._required_ts:
+            raise self._behind(copy.node_name, copy.commit_ts)
         since, self._node_uuid = self._since(copy), copy.node_uuid
         missing = [file for file in copy.files if file.fingerprint not in self._tables]
         writer.check_room(sum(file.size_bytes for file in missing))
@@ -109,6 +137,7 @@ class Copying:
             store_format=copy.store_format,
             level=copy.level,
             since_commit_ts=since,
+            stale=self._stale,
             files=tuple(
                 replace(stored, name=file.name)
                 for stored, file in zip(files, copy.files, strict=True)
@@ -149,30 +178,50 @@ class Copying:
 
     def _choose(self) -> NodeStatus:
         """The node to copy from: the one asked for, that of the tables at hand, or a follower."""
-        members = self._client.cluster_status().members
-        if self._node and self._node not in {member.name for member in members}:
-            names = ", ".join(member.name for member in members)
+        nodes = self._serving_nodes()
+        newest = max(nodes, key=lambda node: (node.commit_ts, self._preference(node)))
+        if self._stale:
+            return newest
+        # A healthy follower applies a commit a moment after the leader does.
+        preferred = max(nodes, key=self._preference)
+        give_up_at_s = time.monotonic() + _CATCH_UP_S
+        while preferred.commit_ts < self._required_ts and time.monotonic() < give_up_at_s:
+            time.sleep(_POLL_S)
+            preferred = self._client.cluster_status(preferred.address)
+        current = [node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts]
+        if not current:
+            raise self._behind(newest.name, newest.commit_ts)
+        return max(current, key=self._preference)
+
+    def _preference(self, node: NodeStatus) -> tuple[bool, bool, bool]:
+        return node.node_uuid == self._node_uuid, node.role != "leader", bool(node.leader_name)
+
+    def _serving_nodes(self) -> list[NodeStatus]:
+        """The members that can be copied; raises UnavailableError if there are none."""
+        status = self._client.cluster_status()
+        if self._node and self._node not in {member.name for member in status.members}:
+            names = ", ".join(member.name for member in status.members)
             raise InvalidRequestError(
                 f"{self._node} is no member; give --node one of {names}, or leave it out"
             )
         nodes, reason = [], "none serves"
-        for member in members:
+        for member in status.members:
             if self._node in ("", member.name):
                 try:
-                    nodes.append(self._client.cluster_status(member.client_address))
+                    node = self._client.cluster_status(member.client_address)
                 except StatehouseError as error:
                     reason = str(error)
-        nodes = [node for node in nodes if node.lifecycle == "serving"]
+                    continue
+                if node.lifecycle == "serving" and node.cluster_id == status.cluster_id:
+                    nodes.append(node)
         if not nodes:
             raise UnavailableError(f"no node can be copied: {reason}")
-        newest = max(node.commit_ts for node in nodes)
-        return max(
-            nodes,
-            key=lambda node: (
-                node.commit_ts >= newest - _COMMITS_BEHIND_MAX,
-                node.node_uuid == self._node_uuid,
-                node.role != "leader",
-            ),
+        return nodes
+
+    def _behind(self, name: str, commit_ts: int) -> UnavailableError:
+        return UnavailableError(
+            f"{name} has only {commit_ts} of the {self._required_ts} commits that were "
+            "acknowledged before the backup began; copy a node that is up to date"
         )
 
 

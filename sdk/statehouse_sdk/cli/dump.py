@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import click
+from statehouse_proto.durability import sync_directory
 
 from statehouse_sdk.cli import history_file, output
 from statehouse_sdk.cli.settings import (
@@ -102,7 +103,7 @@ def _whole(target: Path | None) -> Iterator[IO[str]]:
     """Standard output, or a file that appears whole or not at all."""
     if target is None:
         yield sys.stdout
-        sys.stdout.flush()
+        output.sync_stdout()
         return
     if target.exists() and not target.is_file():
         # A device or a pipe: a rename would put a file in its place.
@@ -122,6 +123,7 @@ def _whole(target: Path | None) -> Iterator[IO[str]]:
         except BaseException:
             Path(scratch.name).unlink(missing_ok=True)
             raise
+    sync_directory(target.parent)
 
 
 def _json(snapshot: Snapshot) -> str:

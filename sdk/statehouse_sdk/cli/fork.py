@@ -86,7 +86,8 @@ def merge(
             merged, "\n".join([*_summary(merged, options["dry_run"]), *_sides(conflicts)])
         )
     if conflicts:
-        output.fail("both changed these keys: nothing was written; --choose says which counts")
+        done = "parts that were merged before stay" if in_parts else "nothing was written"
+        output.fail(f"both changed these keys: {done}; --choose says which counts")
 
 
 def _chosen(choices: Iterable[str]) -> dict[str, Word]:

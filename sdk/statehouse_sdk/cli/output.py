@@ -6,8 +6,10 @@ stored can steer the reader's terminal or turn the order of what is read.
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import stat
 import sys
 from contextlib import contextmanager
 from operator import methodcaller
@@ -44,6 +46,17 @@ def line(text: str = "") -> None:
 def note(text: str) -> None:
     """Writes a remark to standard error, where it cannot spoil the output."""
     click.echo("\n".join(map(plain, text.split("\n"))), err=True)
+
+
+def sync_stdout() -> None:
+    """Flushes standard output and, if it is redirected to a file, syncs that; raises OSError."""
+    sys.stdout.flush()
+    try:
+        descriptor = sys.stdout.fileno()
+    except io.UnsupportedOperation:  # a buffer in memory
+        return
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.fsync(descriptor)
 
 
 def show_log() -> None:

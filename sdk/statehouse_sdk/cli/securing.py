@@ -179,7 +179,13 @@ def _check_members(authority: Authority) -> None:
 
     give_up_at_s = time.monotonic() + _LOADING_S
     with Statehouse(credentials=authority.folder / "admin.toml") as client:
-        for member in client.cluster_status().members:
+        status = client.cluster_status()
+        if not status.leader_name:
+            raise AuthorityRefused(
+                f"{status.name} knows no leader, so its list of members may be incomplete; nothing "
+                "was changed: run this again when `cluster status` succeeds"
+            )
+        for member in status.members:
             while _issuer(client, member) != authority.name:
                 if time.monotonic() > give_up_at_s:
                     raise AuthorityRefused(

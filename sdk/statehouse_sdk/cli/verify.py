@@ -92,7 +92,9 @@ def _verify_cluster(settings: Settings, agent: str) -> None:
     verdicts = [_check_node(client, agent, one.name, one.client_address) for one in members]
     sound = [one.checked for one in verdicts if one.checked and not one.fault]
     through = min((checked.through for checked in sound), default=0)
-    verdicts = _compare(client, verdicts, through)
+    # A node that lags must not keep the others from being compared beyond its last commit.
+    for commit_ts in sorted({checked.through for checked in sound}):
+        verdicts = _compare(client, verdicts, commit_ts)
     bad = [one for one in verdicts if one.fault]
     if agent and not bad and not any(one.events for one in sound):
         settings.check_known(agent)
@@ -143,16 +145,18 @@ def _check_node(client: Statehouse, agent: str, name: str, address: str) -> Verd
 
 
 def _compare(client: Statehouse, verdicts: list[Verdict], through: int) -> list[Verdict]:
-    """Adds a fault to each sound node whose chain differs from the most common one."""
-    hashes = {one.name: _hash_at(client, one.address, through) for one in verdicts if not one.fault}
+    """Adds a fault to each sound node whose chain at `through` differs from the most common one."""
+    hashes = {
+        verdict.name: _hash_at(client, verdict.address, through)
+        for verdict in verdicts
+        if not verdict.fault and verdict.checked and verdict.checked.through >= through
+    }
     if len(set(hashes.values())) <= 1:
         return verdicts
     usual, _ = Counter(hashes.values()).most_common(1)[0]
     reference = next(one for one in verdicts if hashes.get(one.name) == usual)
     return [
-        one
-        if one.fault or hashes[one.name] == usual
-        else _differing(client, one, reference, through)
+        one if hashes.get(one.name, usual) == usual else _differing(client, one, reference, through)
         for one in verdicts
     ]
 

@@ -68,8 +68,8 @@ class NodeStatus(Facts):
     """The values of erasures up to this commit_ts are in none of its files."""
     expiry_fault: str = ""
     """Told by the leader only: why values with a ttl do not expire now."""
-    restores: int = 0
-    """How often the history went over to a new cluster, by a restore or a recovery."""
+    epoch: int = 0
+    """The first number of fencing tokens; 0 until a restore or a recovery raises it."""
     restored_from: str = ""
     """The id of the cluster before this one."""
     restored_at: int = 0

@@ -35,8 +35,8 @@ class LeaseToken(NamedTuple):
     Let the other side keep the greatest that it has seen, and refuse what comes with a lesser one.
     """
 
-    restores: int
-    """How often the cluster was restored from a backup."""
+    epoch: int
+    """0 until a restore or a recovery raises it, normally to its Unix time in milliseconds."""
     commit_ts: int
     """The commit that began the lease."""
 
@@ -54,8 +54,8 @@ class HeldLease:
         """Seconds that it lasts without renewal."""
         self.commit_ts = 0
         """The commit that began it; 0: it is not held."""
-        self.restores = 0
-        """How often the cluster was restored when the lease began."""
+        self.epoch = 0
+        """The epoch of the cluster that granted the lease."""
         self.renewed_s = 0.0
         """When the last renewal that got through was sent, by the monotonic clock."""
         self._lost: StatehouseError | None = None
@@ -64,7 +64,7 @@ class HeldLease:
     def token(self) -> LeaseToken:
         """The token for what the holder writes to outside; raises what `check` raises."""
         self.check()
-        return LeaseToken(self.restores, self.commit_ts)
+        return LeaseToken(self.epoch, self.commit_ts)
 
     def check(self) -> None:
         """Raises LeaseLostError, for a claim StaleOwnerError, if the lease is known to be over.

@@ -25,6 +25,7 @@ from statehouse_sdk.session.endpoints import Endpoints
 from statehouse_sdk.session.ids import OpIds
 from statehouse_sdk.session.retry import RULES, RetryState, Rule
 from statehouse_sdk.session.streams import resume_stream
+from statehouse_sdk.transport import status_codes
 from statehouse_sdk.transport.channel import CallSpec
 from statehouse_sdk.transport.failure import FailedAttempt
 from statehouse_sdk.transport.framing import FIELDS
@@ -69,8 +70,7 @@ class Session:
         self.timeout_s = config.timeout_s
         self._endpoints = Endpoints(config.endpoints)
         self._lock = threading.Lock()
-        self.restores: int | None = None
-        """How often the cluster was restored from a copy; None: nobody has asked."""
+        self._epoch: int | None = None
         self._seen_ts = 0
         """The highest commit_ts of any stale read."""
         self._members_learned_s = time.monotonic()
@@ -284,6 +284,24 @@ class Session:
             "Status", cluster.StatusRequest(), stale=True, attempt=attempt
         )
         return status
+
+    async def epoch(self) -> int:
+        """The cluster's epoch, the first number of its fencing tokens.
+
+        Only the leader's response counts, and it binds this client to that cluster. Another node
+        may have no state yet, or be left over from the cluster before a restore.
+        """
+
+        async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
+            status: cluster.StatusResponse = await self._transport.call(address, *call)
+            if status.role != cluster.ROLE_LEADER:
+                raise status_codes.not_leader(address, status)
+            return status
+
+        if self._epoch is None:
+            status = await self.unary("Status", cluster.StatusRequest(), attempt=attempt)
+            self._epoch = status.epoch
+        return self._epoch
 
     async def status_of(self, address: str, timeout_s: float) -> cluster.StatusResponse:
         """What this node says of itself, also one of another cluster; raises its error."""

@@ -164,6 +164,18 @@ def stream_ended(address: str) -> FailedAttempt:
     return FailedAttempt(error, True, Certainty.NONE, broken=True)
 
 
+def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
+    """A status came from a follower, and only the leader's will do."""
+    error = errors.UnavailableError(f"{address} is not the leader")
+    return FailedAttempt(
+        error,
+        True,
+        Certainty.ATTEMPT,
+        leader_address=status.leader_address,
+        leader_term=status.term,
+    )
+
+
 def credentials_changed() -> FailedAttempt:
     """This client closed the connection, for its credentials have changed twice meanwhile."""
     error = errors.UnavailableError("the connection was left for one with new credentials")

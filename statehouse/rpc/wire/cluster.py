@@ -51,7 +51,7 @@ def status_to_wire(status: NodeStatus, version: str, git_sha: str) -> cluster_pb
         git_sha=git_sha,
         level=status.level,
         expiry_fault=status.expiry_fault,
-        restores=status.origin.restores,
+        epoch=status.origin.epoch,
         restored_from=status.origin.cluster_id,
         restored_at=status.origin.commit_ts,
         certificate_issuer=status.certificate_issuer,

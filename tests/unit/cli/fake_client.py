@@ -56,6 +56,8 @@ class FakeCluster:
     """The members that wait to be added, though their cluster knows them."""
     strangers: set[str] = field(default_factory=set)
     """Members, and other addresses, where a node of another cluster answers."""
+    statuses: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """Fields in which the status of a member differs from the usual one."""
     leader_name: str = "n1"
     expiry_fault: str = ""
     interruptions: list[StatehouseError] = field(default_factory=list)
@@ -196,7 +198,7 @@ class FakeClient(FakeHistory):
         if is_stranger and self.url != address:
             raise HistoryReplacedError("belongs to another cluster")
         self.cluster.asked_for_status.append(address)
-        return NodeStatus(
+        status = NodeStatus(
             address=me.client_address,
             name=me.name,
             node_uuid=me.node_uuid if me.name not in self.cluster.new_disks else "another",
@@ -211,7 +213,7 @@ class FakeClient(FakeHistory):
             log_last_index=9,
             commit_index=9,
             applied_index=9,
-            commit_ts=len(self.cluster.events),
+            commit_ts=self.cluster.past.lagging.get(address or "", len(self.cluster.events)),
             committed_at=None,
             chain_head=bytes(32),
             version="9.8.7",
@@ -219,6 +221,7 @@ class FakeClient(FakeHistory):
             level=2,
             expiry_fault=self.cluster.expiry_fault if me.name == self.cluster.leader_name else "",
         )
+        return replace(status, **self.cluster.statuses.get(me.name, {}))
 
     def leases(self, agent_id: str | None = None) -> list[LeaseHolder]:
         return [held for held in self.cluster.leases if agent_id in (None, held.agent_id)]

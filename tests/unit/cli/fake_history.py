@@ -52,6 +52,8 @@ class FakePast:
     """What the check of a node finds, by its client address."""
     strays: dict[str, int] = field(default_factory=dict)
     """Nodes whose history is another one from a commit_ts on, by their client address."""
+    lagging: dict[str, int] = field(default_factory=dict)
+    """The last commit of nodes that are behind, by their client address."""
     trimmed: dict[str, int] = field(default_factory=dict)
     """How many events a node has trimmed, by its client address."""
 
@@ -255,7 +257,7 @@ class FakeHistory:
     def verify(self, agent_id: str = "", *, address: str) -> Iterator[Verification]:
         if address in self.cluster.silent:
             raise StatehouseError("does not answer")
-        end = len(self.cluster.events)
+        end = self.cluster.past.lagging.get(address, len(self.cluster.events))
         bad = self.cluster.past.faults.get(address)
         through = bad[0] - 1 if bad else end
         place = (address, through, through, self.head(through, address=address).chain_hash)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import os
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -31,6 +32,8 @@ class Nodes:
     tables: dict[str, list[bytes]] = field(default_factory=dict)
     breaks: list[int] = field(default_factory=list)
     asked: list[tuple[str, int]] = field(default_factory=list)
+    copied_ts: dict[str, int] = field(default_factory=dict)
+    """Where copies end that do not agree with their node's status."""
     cluster_id: str = "c-1"
     level: int = 3
 
@@ -46,7 +49,8 @@ def nodes(fake, monkeypatch):
             files = [StateFile(f"{n}.sst", len(t), fingerprint(t)) for n, t in enumerate(tables)]
             files.append(StateFile("CURRENT", 3, b""))
             uuid = next(m.node_uuid for m in fake.members if m.client_address == address)
-            yield StateCopy(made.cluster_id, "n", uuid, 7, 1, b"h", 4, tuple(files), made.level)
+            last = made.copied_ts.get(address, fake.past.lagging.get(address, 7))
+            yield StateCopy(made.cluster_id, "n", uuid, last, 1, b"h", 4, tuple(files), made.level)
             contents = [table for table in tables if fingerprint(table) not in known] + [b"MAN"]
             left = made.breaks.pop(0) if made.breaks else 99
             for content in contents:
@@ -58,6 +62,7 @@ def nodes(fake, monkeypatch):
 
     monkeypatch.setattr(settings, "open_client", lambda *where: Client(fake, *where[:2]))
     monkeypatch.setattr(copying, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(copying, "_CATCH_UP_S", 0.0)
     return made
 
 
@@ -173,3 +178,61 @@ def test_mistakes_are_told_before_anything_is_written(ctl, nodes, tmp_path):
     nodes.cluster_id = "c-2"
     refused = ctl("backup", "--since", str(monday), str(tmp_path / "b"))
     assert "is of cluster c-1, and this is cluster c-2" in refused.err
+
+
+N1, N2, N3 = (f"127.0.0.1:{port}" for port in (50051, 50052, 50053))
+
+
+@pytest.fixture
+def seven_commits(ctl, nodes):
+    for number in range(7):
+        assert ctl("put", "a", "k", str(number)).code == 0
+
+
+@pytest.mark.usefixtures("seven_commits")
+def test_backup_skips_a_lagging_follower_even_if_it_has_the_base(ctl, nodes, fake, tmp_path):
+    assert ctl("backup", "--node", "n2", str(tmp_path / "base")).code == 0
+    fake.past.lagging[N2] = 6
+    for name, options in (("full", []), ("incremental", ["--since", str(tmp_path / "base")])):
+        done = ctl("backup", *options, str(tmp_path / name), "-o", "json")
+        result = json.loads(done.out)
+        assert (result["commit_ts"], result["stale"], nodes.asked[-1][0]) == (7, False, N3)
+
+
+@pytest.mark.usefixtures("seven_commits")
+@pytest.mark.parametrize("shown_in_status", [True, False])
+def test_backup_of_a_named_lagging_node_fails(ctl, nodes, fake, tmp_path, shown_in_status):
+    (fake.past.lagging if shown_in_status else nodes.copied_ts)[N2] = 6
+    failed = ctl("--timeout", "0.01", "backup", "--node", "n2", str(tmp_path / "a"))
+    assert (failed.code, list(tmp_path.iterdir())) == (1, [])
+    assert "has only 6 of the 7 commits" in failed.err
+
+
+@pytest.mark.usefixtures("seven_commits")
+def test_backup_without_a_quorum_needs_the_flag_and_is_labelled(
+    ctl, nodes, fake, tmp_path, monkeypatch
+):
+    def no_leader(_client):
+        raise UnavailableError("no leader")
+
+    monkeypatch.setattr(FakeClient, "head", no_leader)
+    fake.past.lagging |= {N1: 5, N2: 4, N3: 3}
+    file = str(tmp_path / "a")
+    failed = ctl("backup", file)
+    assert (failed.code, list(tmp_path.iterdir())) == (1, [])
+    assert "--stale" in failed.err
+    for done in (ctl("backup", "--stale", file), ctl("backup", "verify", file)):
+        assert done.code == 0
+        assert "is intact but stale: commits 1 to 5" in done.out
+        assert "STALE" in done.err
+    assert json.loads(ctl("backup", "verify", file, "-o", "json").out)["stale"] is True
+
+
+@pytest.mark.usefixtures("nodes")
+def test_incremental_backup_rejects_a_corrupt_base(ctl, tmp_path):
+    base = tmp_path / "base"
+    assert ctl("backup", str(base)).code == 0
+    base.write_bytes(base.read_bytes().replace(b"one table", b"one fable"))
+    failed = ctl("backup", "--since", str(base), str(tmp_path / "next"))
+    assert (failed.code, list(tmp_path.iterdir())) == (1, [base])
+    assert "does not match its checksum" in failed.err

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from statehouse_sdk.errors import MembershipError, UnavailableError
+from statehouse_sdk.models.cluster import AddProgress
 
-from tests.unit.cli.fake_client import member
+from tests.unit.cli.fake_client import FakeClient, member
 
 
 def test_status_asks_every_member_itself(ctl, fake):
@@ -79,9 +81,33 @@ def test_a_cluster_without_leader_is_exit_code_one(ctl, fake):
 def test_a_member_without_room_is_named(ctl, fake):
     fake.members[2] = member(3, problem="it needs 900 MiB of disk, 5 MiB are free")
     shown = ctl("cluster", "status")
-    assert shown.err.splitlines() == [
-        "n3 cannot take the state of the cluster: it needs 900 MiB of disk, 5 MiB are free"
-    ]
+    assert shown.code == 1
+    assert "n3 cannot take the state of the cluster: it needs 900 MiB of disk" in shown.err
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "message"),
+    [
+        ("n3", {"lifecycle": "draining"}, "n3 is draining and does not serve"),
+        ("n3", {"name": "n1", "node_uuid": "uuid-1"}, "another node, n1, answers at its address"),
+        ("n3", {"chain_head": b"x" * 32}, "n1 and n3 differ at commit_ts 0"),
+        ("n3", {"members": (member(1), member(3))}, "same log but different members"),
+        ("n1", {"role": "follower"}, "the leader is changing"),
+    ],
+)
+def test_status_fails_although_all_nodes_name_one_leader(ctl, fake, name, fields, message):
+    fake.statuses[name] = fields
+    shown = ctl("cluster", "status")
+    assert shown.code == 1
+    assert message in shown.err
+
+
+def test_add_fails_without_confirmation(ctl, monkeypatch):
+    steps = [AddProgress("catching_up", 200, 200, 7, None)]
+    monkeypatch.setattr(FakeClient, "add_member", lambda *_: iter(steps))
+    ended = ctl("cluster", "add", "127.0.0.1:51054")
+    assert (ended.code, ended.out) == (1, "")
+    assert "did not confirm" in ended.err
 
 
 def test_status_says_why_nothing_expires(ctl, fake):

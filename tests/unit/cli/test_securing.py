@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import ssl
 import tomllib
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -16,6 +20,7 @@ from statehouse_proto.certificates import end_of
 from statehouse_sdk import config
 from statehouse_sdk.cli import securing
 from statehouse_sdk.cli.main import cli
+from statehouse_sdk.client._sync.client import Statehouse
 from statehouse_sdk.errors import InvalidRequestError
 
 
@@ -176,3 +181,20 @@ def test_credentials_that_cannot_be_read_are_refused(tmp_path, text, reason):
         file.write_text(text)
     with pytest.raises(InvalidRequestError, match=reason):
         config.resolve(None, None, None, {"STATEHOUSE_CREDENTIALS": str(file)})
+
+
+def test_old_ca_is_not_retired_on_the_word_of_a_node_without_a_leader(secure, monkeypatch):
+    secure("init", "n1=10.0.0.1")
+    secure("new-ca")
+    joining = SimpleNamespace(name="n4", leader_name="", members=())
+    monkeypatch.setattr(Statehouse, "cluster_status", lambda _: joining)
+    secure("new-ca", "--finish", fails="n4 knows no leader")
+    assert Authority(Path("secure"), datetime.now(UTC), 90).is_replacing
+
+
+def test_init_reports_the_real_cause_of_a_failed_rename(secure, monkeypatch):
+    def fail(path, _target):
+        raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+
+    monkeypatch.setattr(Path, "rename", fail)
+    secure("init", "n1=10.0.0.1", fails=os.strerror(errno.EIO))

@@ -65,6 +65,16 @@ def test_a_node_with_a_history_of_its_own_is_found_with_its_first_event(ctl, fak
 
 
 @pytest.mark.usefixtures("written")
+def test_lagging_node_does_not_hide_divergence_of_the_others(ctl, fake):
+    fake.past.lagging[NODES["n1"]] = 1
+    assert ctl("verify").code == 0
+    fake.past.strays[NODES["n3"]] = 13
+    ended = ctl("verify")
+    assert ended.code == 1
+    assert "commit_ts 13 is another event than on n2" in ended.err
+
+
+@pytest.mark.usefixtures("written")
 def test_a_node_that_does_not_answer_was_not_checked(ctl, fake):
     fake.silent.add(NODES["n3"])
     ended = ctl("verify")

@@ -10,6 +10,7 @@ class Cluster:
 
     def __init__(self, *dead, leader="n1"):
         self.dead, self._leader = set(dead), leader
+        self.partitioned = set()
 
     async def cluster_status(self, address):
         address = address or "n3"
@@ -17,7 +18,9 @@ class Cluster:
             raise StatehouseError(f"no connection to {address}")
         members = [SimpleNamespace(client_address=name) for name in ("n1", "n2", "n3")]
         role = "leader" if address == self._leader else "follower"
-        return SimpleNamespace(name=address, address=address, members=members, role=role)
+        leader_name = "" if address in self.partitioned else self._leader
+        state = {"role": role, "lifecycle": "serving", "leader_name": leader_name}
+        return SimpleNamespace(name=address, address=address, members=members, **state)
 
 
 def asked(cluster, times=2):
@@ -50,3 +53,9 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
 def test_without_any_node_it_says_so():
     nodes = asked(Cluster("n1", "n2", "n3"))
     assert (nodes.health, nodes.is_well) == ("no node answers", False)
+
+
+def test_a_node_that_responds_but_has_no_leader_is_not_healthy():
+    cluster = Cluster()
+    cluster.partitioned.add("n2")
+    assert not asked(cluster).is_well

@@ -73,7 +73,8 @@ def test_what_was_not_applied_yet_counts_and_the_source_is_only_read(tmp_path):
     survivor = examine(source)
     assert (survivor.head.commit_ts, survivor.log_index, survivor.log_term) == (1, 5, 7)
     assert [member.name for member in survivor.members] == ["n2", "n3"]
-    cluster_id, head = make_cluster(source, target, **PLACE)
+    cluster = make_cluster(source, target, **PLACE)
+    cluster_id, head = cluster.cluster_id, cluster.head
     assert seen(source) == before
     assert head.commit_ts == 3
 
@@ -100,7 +101,7 @@ def test_a_damaged_log_can_be_left_out_and_the_authority_of_a_node_alone_comes_a
     with pytest.raises(JournalDamaged, match="recover --from DIR --without-log"):
         examine(source)
     assert examine(source, without_log=True).log_index == 2
-    _, head = make_cluster(source, target, without_log=True, **PLACE)
+    head = make_cluster(source, target, without_log=True, **PLACE).head
     assert head.commit_ts == 1
     assert (target / "secure/ca.key").read_text() == "secret"
 

@@ -19,7 +19,7 @@ from statehouse.core.levels import FEATURE_LEVEL
 from statehouse.node import restoring
 from statehouse.node.disk import NodeFiles
 from statehouse.node.erasing_again import PastErasure, read_list
-from statehouse.node.new_cluster import RecoveryRefused
+from statehouse.node.new_cluster import RecoveryRefused, make_cluster
 from statehouse.node.restoring import restore
 from statehouse.storage.state_store import StateStore
 from statehouse.storage.table_rows import StoreRefused
@@ -50,12 +50,13 @@ def backup(tmp_path):
 
 
 def test_the_new_cluster_goes_on_from_the_backup(backup, tmp_path):
-    cluster_id, head = restore(backup, tmp_path / "new", **PLACE)
+    cluster = restore(backup, tmp_path / "new", **PLACE)
+    cluster_id, head = cluster.cluster_id, cluster.head
     assert cluster_id != "old"
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         assert files.directory.identify("n1").cluster_id == cluster_id
-        assert files.store.origin == Origin(1, "old", 3)
+        assert files.store.origin == Origin(START_US // 1000, "old", 3)
         assert files.store.head == head
         with files.store.view() as view:
             events = list(view.links())
@@ -66,8 +67,41 @@ def test_the_new_cluster_goes_on_from_the_backup(backup, tmp_path):
 
 @pytest.mark.parametrize("at", [2, datetime.fromtimestamp(START_US / 1e6, UTC)])
 def test_it_may_end_at_an_earlier_point(backup, tmp_path, at):
-    _, head = restore(backup, tmp_path / "new", **PLACE, at=at)
+    head = restore(backup, tmp_path / "new", **PLACE, at=at).head
     assert head.commit_ts == (2 if at == 2 else 4)
+
+
+def test_epoch_increases_when_one_backup_is_restored_repeatedly(backup, tmp_path):
+    def epoch(name, now_us, **options):
+        return restore(
+            backup, tmp_path / name, **PLACE | {"now_us": lambda: now_us}, **options
+        ).epoch
+
+    first = epoch("first", START_US)
+    second = epoch("second", START_US + 1000, at=2)
+    assert second > first > 0
+    assert epoch("clock is behind", START_US - DAY_US, after_epoch=second) > second
+
+
+def test_epoch_increases_along_a_chain_of_restores_whatever_the_clock(backup, tmp_path):
+    first = restore(backup, tmp_path / "first", **PLACE)
+    stopped_clock = PLACE | {"now_us": lambda: 0}
+    recovered = make_cluster(tmp_path / "first", tmp_path / "second", **stopped_clock)
+    assert recovered.epoch > first.epoch
+    again = make_cluster(
+        tmp_path / "first", tmp_path / "third", **stopped_clock, after_epoch=recovered.epoch
+    )
+    assert again.epoch > recovered.epoch
+
+
+def test_restore_warns_of_a_stale_backup(backup, tmp_path):
+    store, warnings = make_store(tmp_path / "source", write("k")), []
+    stale = back_up(store, tmp_path / "n2", tmp_path / "stale", stale=True)
+    store.close()
+    restore(backup, tmp_path / "first", **PLACE, warn=warnings.append)
+    assert warnings == []
+    restore(stale, tmp_path / "second", **PLACE, warn=warnings.append)
+    assert warnings == [f"{stale} is {backup_file.STALE}"]
 
 
 def test_a_point_outside_of_the_backup_is_refused(backup, tmp_path):
@@ -111,7 +145,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
     assert not new.exists()
     with pytest.raises(IdentityRefused, match="give that command again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
-    _, head = restore(backup, killed, **PLACE)
+    head = restore(backup, killed, **PLACE).head
     assert head.commit_ts == 4
     with pytest.raises(RecoveryRefused, match="if this command made what is there"):
         restore(backup, killed, **PLACE)
@@ -127,7 +161,7 @@ def test_what_a_kill_left_in_the_first_moment_is_used_and_never_what_somebody_pu
     with pytest.raises(RecoveryRefused, match="is not empty, it has secure"):
         restore(backup, new, **PLACE)
     shutil.rmtree(new / "secure")
-    assert restore(backup, new, **PLACE)[1].commit_ts == 4
+    assert restore(backup, new, **PLACE).head.commit_ts == 4
 
 
 def test_a_restore_that_fails_removes_only_what_it_made(backup, tmp_path, monkeypatch):
@@ -155,7 +189,7 @@ def test_what_was_erased_since_is_erased_again(backup, tmp_path):
 {"namespace": "default", "agent": "a", "prefix": "k", "commit_ts": 3}
 """)
     erasures = read_list(listed)
-    _, head = restore(backup, tmp_path / "new", **PLACE, erasures=erasures)
+    head = restore(backup, tmp_path / "new", **PLACE, erasures=erasures).head
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         with files.store.view() as view:

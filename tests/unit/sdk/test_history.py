@@ -340,6 +340,19 @@ class TestVerify:
         assert (told.ok, told.bad_commit_ts, told.fault) == (False, 3, "why")
         assert told.to_dict()["ok"] is False
 
+    def test_without_an_address_it_skips_a_node_that_is_down(self):
+        session = ScriptedSession(Verify=[[lost()], [wire.VerifyResponse(finished=True)]])
+        (result,) = self.told(session)
+        assert result.ok
+
+    def test_a_named_node_that_is_down_is_an_error(self):
+        with pytest.raises(UnavailableError):
+            self.told(ScriptedSession(Verify=[[lost()]]), "127.0.0.1:9")
+
+    def test_a_check_that_ends_without_a_verdict_is_an_error(self):
+        with pytest.raises(UnavailableError, match="ended the stream"):
+            self.told(ScriptedSession(Verify=[[wire.VerifyResponse(events=1)]]))
+
     def test_a_node_that_is_lost_is_not_asked_on_elsewhere(self):
         session = ScriptedSession(Verify=[[wire.VerifyResponse(events=1), lost()]])
         with pytest.raises(UnavailableError):

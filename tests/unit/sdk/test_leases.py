@@ -30,7 +30,7 @@ class SlowSession(ScriptedSession):
     """Each answer comes after so many seconds; a wait for a lease takes the time asked for."""
 
     def __init__(self, clock, *delays_s, **script):
-        super().__init__(Status=[cluster.StatusResponse()] * 9, **script)
+        super().__init__(Status=[cluster.StatusResponse(role=cluster.ROLE_LEADER)] * 9, **script)
         self._clock, self._delays_s = clock, list(delays_s)
 
     def _answer(self, method, request):
@@ -87,3 +87,14 @@ def test_a_lease_whose_taker_is_interrupted_is_given_back(clock):
     assert (ended.operations[0].mark.lease.ttl_us, ended.preconditions[0].lease) == (0, 7)
     with pytest.raises(LeaseLostError, match="not held"):
         lease.check()
+
+
+def test_token_has_the_epoch_of_the_leader():
+    """A node left over from before a restore, or one that joins, reports a lower one."""
+    statuses = [
+        cluster.StatusResponse(role=cluster.ROLE_FOLLOWER, epoch=0),
+        *[cluster.StatusResponse(role=cluster.ROLE_LEADER, epoch=7)] * 9,
+    ]
+    session, lease = ScriptedSession(Status=statuses, Commit=[done(5)]), lease_of(10)
+    session.run(leases.take(session, lease, 0))
+    assert lease.token == (7, 5)

@@ -361,7 +361,7 @@ class AsyncTimeTravel:
         address: str | None = None,
         after: int = 0,
     ) -> AsyncIterator[Verification]:
-        """Has one node (address; None: any) check its history against the stored hashes.
+        """Has one node (address; None: any live one) check its history against the stored hashes.
 
         agent_id "": every event after the commit_ts `after`. Yields progress; the last item has
         `finished` set and says whether everything agrees.

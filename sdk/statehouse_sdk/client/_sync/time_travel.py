@@ -360,7 +360,7 @@ class TimeTravel:
         address: str | None = None,
         after: int = 0,
     ) -> Iterator[Verification]:
-        """Has one node (address; None: any) check its history against the stored hashes.
+        """Has one node (address; None: any live one) check its history against the stored hashes.
 
         agent_id "": every event after the commit_ts `after`. Yields progress; the last item has
         `finished` set and says whether everything agrees.

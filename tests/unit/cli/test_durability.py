@@ -1,0 +1,50 @@
+"""Commands sync the files they write, and their directory, before they report success."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import pytest
+from statehouse_sdk.cli import output
+
+from tests.unit.cli.fake_client import FakeClient
+
+
+@pytest.fixture
+def synced(monkeypatch):
+    """The inodes that were synced, in order."""
+    inodes, fsync = [], os.fsync
+
+    def record(descriptor):
+        fsync(descriptor)
+        inodes.append(os.fstat(descriptor).st_ino)
+
+    monkeypatch.setattr(os, "fsync", record)
+    return inodes
+
+
+@pytest.mark.parametrize(
+    ("command", "written"),
+    [
+        ("dump a -o state.json", "state.json"),
+        ("access token new ada --file ada.toml", "ada.toml"),
+        ("secure user ada", "secure/ada.toml"),
+    ],
+)
+def test_file_is_synced_before_its_directory(ctl, synced, tmp_path, monkeypatch, command, written):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(FakeClient, "credentials_with", lambda _, token: token, raising=False)
+    monkeypatch.setattr(FakeClient, "new_token", lambda *_, **__: "sh_id_secret", raising=False)
+    ctl("put", "a", "k", "1")
+    ctl("secure", "init", "n1=10.0.0.1")
+    assert ctl(*command.split()).code == 0
+    file = tmp_path / written
+    assert synced[-2:] == [file.stat().st_ino, file.parent.stat().st_ino]
+
+
+def test_redirected_output_is_synced(synced, tmp_path, monkeypatch):
+    with (tmp_path / "out").open("w") as file, monkeypatch.context() as patched:
+        patched.setattr(sys, "stdout", file)
+        output.sync_stdout()
+    assert synced == [(tmp_path / "out").stat().st_ino]
