@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from statehouse_sdk.errors import *
     from statehouse_sdk.models.cluster import *
     from statehouse_sdk.models.diff import *
+    from statehouse_sdk.models.effects import *
     from statehouse_sdk.models.events import *
     from statehouse_sdk.models.explanation import *
     from statehouse_sdk.models.history import *
@@ -60,6 +61,7 @@ __all__ = [
     "DeadlineExceededError",
     "Diff",
     "Effect",
+    "EffectContext",
     "EffectError",
     "EffectFailedError",
     "EffectUnknownError",
@@ -174,6 +176,7 @@ if not TYPE_CHECKING:
         "models.proofs",
         "models.cluster",
         "models.leases",
+        "models.effects",
         "client._sync.client",
         "client._sync.leases",
         "client._sync.queue",

@@ -7,15 +7,19 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from threading import Event
 
 import pytest
+from statehouse_sdk.calls import leases
 
 from statehouse import (
     AsyncStatehouse,
     EffectFailedError,
     EffectUnknownError,
     InvalidRequestError,
+    LeaseLostError,
     Statehouse,
 )
 
@@ -141,6 +145,197 @@ def test_the_holder_of_a_claim_does_effects_through_it(client, agent_id):
     with client.claim(agent_id) as claim:
         assert claim.effect("r", "charge", bank.charge) == {"receipt": 1}
         assert claim.effect("r", "charge", bank.charge) == {"receipt": 1}
+
+
+def interrupt(client, agent_id):
+    with pytest.raises(TimeoutError):
+        client.effect(agent_id, "r", "charge", lambda: Bank().charge(then=TimeoutError()))
+
+
+def reuse_for_fork(client, agent_id, start):
+    client.remove_agent(agent_id)
+    client.put(f"{agent_id}-template", "plan", 1)
+    client.fork(f"{agent_id}-template", agent_id)
+
+
+def remove(client, agent_id, start):
+    client.remove_agent(agent_id)
+
+
+def roll_back(client, agent_id, start):
+    client.restore(agent_id, start)
+
+
+def revert(client, agent_id, start):
+    client.revert(agent_id, client.get_state(agent_id, "effects/r/charge").commit_ts)
+
+
+def erase(client, agent_id, start):
+    client.erase(agent_id, everything=True, wait_s=0)
+
+
+@pytest.mark.parametrize("change", [remove, reuse_for_fork, roll_back, revert])
+def test_finished_effect_is_not_repeated_and_new_ones_run(client, agent_id, change):
+    bank = Bank()
+    start = client.put(agent_id, "plan", 1)
+    client.effect(agent_id, "r", "charge", bank.charge)
+    change(client, agent_id, start)
+    assert client.unknown_effects(agent_id) == []
+    assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
+    assert client.effect(agent_id, "new", "charge", bank.charge) == {"receipt": 2}
+
+
+@pytest.mark.parametrize("change", [remove, reuse_for_fork, roll_back, revert, erase])
+def test_interrupted_effect_can_be_settled(client, agent_id, change):
+    bank = Bank()
+    start = client.put(agent_id, "plan", 1)
+    interrupt(client, agent_id)
+    change(client, agent_id, start)
+    with pytest.raises(EffectUnknownError) as unknown:
+        client.effect(agent_id, "r", "charge", bank.charge)
+    if change in (roll_back, revert):
+        assert client.unknown_effects(agent_id) == [unknown.value.effect]
+    client.end_effect(agent_id, unknown.value.effect, result="seen")
+    assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
+    assert bank.charges == []
+
+
+@pytest.mark.parametrize("change", [remove, roll_back])
+def test_outcome_is_recorded_when_the_record_changes_during_the_action(client, agent_id, change):
+    start = client.put(agent_id, "plan", 1)
+    client.effect(agent_id, "r", "charge", lambda: change(client, agent_id, start) or "first")
+    assert client.effect(agent_id, "r", "charge", lambda: "second", unknown="again") == "first"
+
+
+def test_erasure_during_the_action_is_not_undone(client, agent_id):
+    def charge():
+        erase(client, agent_id, 0)
+        return "receipt"
+
+    assert client.effect(agent_id, "r", "charge", charge, arguments="Ada") == "receipt"
+    assert client.scan_prefix(agent_id, "") == []
+
+
+@pytest.mark.parametrize("unknown", ["again", lambda: None])
+def test_erased_effect_is_never_retried(client, agent_id, unknown):
+    bank = Bank()
+    client.effect(agent_id, "r", "charge", bank.charge)
+    client.fork(agent_id, f"{agent_id}-fork")
+    erase(client, agent_id, 0)
+    for agent in (agent_id, f"{agent_id}-fork"):
+        with pytest.raises(EffectUnknownError, match="erased or trimmed") as error:
+            client.effect(agent, "r", "charge", bank.charge, unknown=unknown)
+        assert error.value.effect.state == "lost"
+        assert client.effect(agent, "r", "charge", bank.charge, unknown=lambda: "seen") == "seen"
+    assert bank.charges == [1]
+
+
+def test_merge_of_an_unfinished_attempt_does_not_reopen_the_effect(client, agent_id):
+    bank, fork = Bank(), f"{agent_id}-fork"
+    client.put(agent_id, "plan", 1)
+    client.fork(agent_id, fork)
+    interrupt(client, fork)
+    client.effect(agent_id, "r", "charge", bank.charge)
+    client.merge(fork, agent_id, choose="source")
+    assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
+
+
+def test_end_effect_does_not_overwrite_an_outcome(client, agent_id):
+    interrupt(client, agent_id)
+    (effect,) = client.unknown_effects(agent_id)
+    client.effect(agent_id, "r", "charge", lambda: "receipt", unknown="again")
+    with pytest.raises(EffectUnknownError, match="is now done"):
+        client.end_effect(agent_id, effect, error="never happened")
+
+
+def test_owner_settles_through_its_claim(client, agent_id):
+    interrupt(client, agent_id)
+    with client.claim(agent_id) as claim:
+        claim.end_effect(*client.unknown_effects(agent_id), result="seen")
+        assert claim.effect("r", "charge", Bank().charge) == "seen"
+
+
+def test_attempts_share_the_idempotency_key_and_get_growing_tokens(client, agent_id):
+    contexts = []
+
+    def time_out(context):
+        contexts.append(context)
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        client.effect(agent_id, "r", "charge", time_out)
+    client.fork(agent_id, f"{agent_id}-fork")
+    client.effect(f"{agent_id}-fork", "r", "charge", contexts.append, unknown="again")
+    client.effect(agent_id, "r", "charge", contexts.append, unknown=contexts.append)
+    assert len({context.idempotency_key for context in contexts}) == 1
+    assert contexts[0].token < contexts[1].token < contexts[2].token == contexts[3].token
+    client.effect(agent_id, "r", "charge", contexts.append, key="other")
+    assert contexts[-1].idempotency_key != contexts[0].idempotency_key
+    assert client.effect(agent_id, "r", "default", lambda order=7: order) == 7
+
+
+def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, agent_id):
+    sent = {}
+
+    def send(context):
+        return sent.setdefault(context.idempotency_key, f"letter {len(sent) + 1}")
+
+    def pause_and_send(context):
+        client.end_lease(agent_id, "effects/r/send")
+        client.effect(agent_id, "r", "send", send, unknown=lambda: None)
+        return send(context)
+
+    with pytest.raises(EffectUnknownError, match="taken over"):
+        client.effect(agent_id, "r", "send", pause_and_send)
+    assert list(sent.values()) == ["letter 1"]
+
+
+def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
+    bank = Bank()
+    interrupt(client, agent_id)
+
+    def pause():
+        client.end_lease(agent_id, "effects/r/charge")
+
+    with pytest.raises(LeaseLostError):
+        client.effect(agent_id, "r", "charge", bank.charge, unknown=pause)
+    assert bank.charges == []
+
+
+def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monkeypatch):
+    bank, has_begun, is_decided = Bank(), Event(), Event()
+    wait_for_end = leases._wait_for_end
+
+    def note_waiting(*arguments):
+        is_decided.set()
+        return wait_for_end(*arguments)
+
+    def slow_charge():
+        has_begun.set()
+        assert is_decided.wait(30)
+        return bank.charge()
+
+    monkeypatch.setattr(leases, "_wait_for_end", note_waiting)
+    with client.claim(agent_id) as claim, ThreadPoolExecutor() as pool:
+        first = pool.submit(claim.effect, "r", "charge", slow_charge)
+        assert has_begun.wait(30)
+        assert claim.effect("r", "charge", bank.charge, unknown=is_decided.set) == first.result()
+    assert bank.charges == [1]
+
+
+def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, client, agent_id):
+    async def block():
+        # Blocks until the cluster has expired a value that outlives both leases' ttl.
+        written = client.put(f"{agent_id}-timer", "timer", True, ttl=3)
+        with closing(client.replay(f"{agent_id}-timer", written + 1, follow=True)) as events:
+            next(events)
+        return [lease.name for lease in client.leases(agent_id)]
+
+    async def work():
+        async with AsyncStatehouse(cluster.endpoints) as own, own.claim(agent_id, ttl=2) as claim:
+            return await claim.effect("r", "charge", block)
+
+    assert asyncio.run(work()) == ["", "effects/r/charge"]
 
 
 PROGRAM = """

@@ -108,7 +108,8 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     except errors.StatehouseError:
         return min(lease.ttl / 10, 1.0)
     if lease.commit_ts == token:
-        lease.renewed_s = sent_s
+        # The watchdog may have renewed it while this call waited for a blocked event loop.
+        lease.renewed_s = max(lease.renewed_s, sent_s)
     return 0.0
 
 

@@ -1,19 +1,16 @@
-"""Describes leases, and effects: what an agent did to the outside world, or began to do."""
+"""Describes leases and their fencing tokens."""
 
 from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import quote, unquote
+from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_sdk.errors import LeaseLostError, StaleOwnerError, StatehouseError
 from statehouse_sdk.models.state import Facts
 
 if TYPE_CHECKING:
     from datetime import datetime
-
-    from statehouse_sdk.models.state import StateResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,52 +87,3 @@ class HeldLease:
     def __str__(self) -> str:
         what = f"lease {self.name!r}" if self.name else "the claim"
         return f"{what} of agent {self.agent_id!r}"
-
-
-BEGUN: Final = "begun"
-DONE: Final = "done"
-FAILED: Final = "failed"
-
-
-@dataclass(frozen=True, slots=True)
-class Effect(Facts):
-    """One effect of a run, as it is recorded.
-
-    state is ``begun``, ``done`` (with its result) or ``failed`` (with its error).
-    """
-
-    run_id: str
-    name: str
-    key: str
-    arguments: Any
-    state: str = BEGUN
-    result: Any = None
-    error: str = ""
-    commit_ts: int = 0
-    """The commit that recorded this state."""
-
-    @property
-    def place(self) -> str:
-        """The key of the agent under which the effect is recorded."""
-        names = (self.run_id, self.name, self.key) if self.key else (self.run_id, self.name)
-        return "effects/" + "/".join(quote(name, safe=" :@+,=") for name in names)
-
-    def to_record(self) -> dict[str, Any]:
-        """What is recorded under `place`."""
-        record = {"state": self.state, "arguments": self.arguments}
-        if self.state == DONE:
-            record["result"] = self.result
-        elif self.state == FAILED:
-            record["error"] = self.error
-        return record
-
-    @classmethod
-    def of(cls, record: StateResult) -> Effect:
-        """The effect in a record."""
-        _, run_id, name, *key = map(unquote, record.key.split("/"))
-        facts: Any = record.value
-        return cls(run_id, name, "".join(key), **facts, commit_ts=record.commit_ts)
-
-    def __str__(self) -> str:
-        which = f" {self.key!r}" if self.key else ""
-        return f"effect {self.name!r}{which} of run {self.run_id!r}"

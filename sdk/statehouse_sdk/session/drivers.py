@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from statehouse_sdk.errors import InvalidRequestError, StatehouseError
 from statehouse_sdk.session.session import Session
+from statehouse_sdk.session.watchdog import Watchdog
 from statehouse_sdk.transport import forked_process
 from statehouse_sdk.transport.aio import AsyncTransport
 from statehouse_sdk.transport.blocking import Transport
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 
     from statehouse_sdk.config import ClientConfig
+    from statehouse_sdk.models.leases import HeldLease
+    from statehouse_sdk.session.watchdog import Renew
 
     Batches = AsyncGenerator[Iterable[Any], None]
 
@@ -101,6 +104,10 @@ class BlockingSession(Session):
         threading.Thread(target=work, name="statehouse-renewal", daemon=True).start()
         return stopped.set
 
+    def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
+        """Does nothing: threads renew this client's leases, whatever the caller does."""
+        return nullcontext()
+
     def close(self) -> None:
         """Closes the channels; calls under way fail."""
         for stopped in self._stops.copy():
@@ -125,6 +132,8 @@ class AwaitingSession(Session):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channels = AsyncTransport(config.credentials)
         self._repeating: set[asyncio.Task[None]] = set()
+        self._config = config
+        self._watchdog: Watchdog | None = None
         super().__init__(config, self._channels)
 
     @staticmethod
@@ -176,6 +185,16 @@ class AwaitingSession(Session):
         self._repeating.add(task)
         task.add_done_callback(self._repeating.discard)
         return task.cancel
+
+    def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
+        """Renews the leases during a block, even if that blocks the event loop."""
+        self._watchdog = self._watchdog or Watchdog(self._blocking_session)
+        return self._watchdog.watch(renew, *leases)
+
+    def _blocking_session(self) -> BlockingSession:
+        session = BlockingSession(self._config)
+        session.learn_members(list(self.addresses()))
+        return session
 
     async def close(self) -> None:
         """Closes the channels; calls under way fail."""

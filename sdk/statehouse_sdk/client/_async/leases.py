@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 from statehouse_sdk import limits
 from statehouse_sdk.calls import leases
 from statehouse_sdk.client._async import undo
-from statehouse_sdk.client._async.effects import Attempt
+from statehouse_sdk.client._async.effects import EffectStore
 from statehouse_sdk.errors import InvalidRequestError, StatehouseError
-from statehouse_sdk.models.leases import Effect, HeldLease
+from statehouse_sdk.models.effects import Effect
+from statehouse_sdk.models.leases import HeldLease
 from statehouse_sdk.wire.requests import checked_name, checked_us, checked_wait_s
 
 if TYPE_CHECKING:
@@ -19,12 +20,15 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from statehouse_sdk.client._async.client import AsyncStatehouse
-    from statehouse_sdk.client._async.effects import Unknown
+    from statehouse_sdk.client._async.effects import Action, Unknown
     from statehouse_sdk.client._async.transaction import AsyncTransaction
     from statehouse_sdk.models.events import MetadataFields, TransactionFields
     from statehouse_sdk.models.state import At
 
 Result = TypeVar("Result")
+
+_EFFECT_TTL_S_MAX = 10.0
+"""After a crash, the next owner of a claim waits at most this long for an effect's lease."""
 
 
 class AsyncLease(HeldLease):
@@ -110,17 +114,22 @@ class AsyncClaim(AsyncLease):
         self,
         run_id: str,
         name: str,
-        action: Callable[[], Awaitable[Any]],
+        action: Action,
         *,
         key: str = "",
         arguments: Any = None,
         unknown: Unknown = None,
         failures: tuple[type[Exception], ...] = (),
     ) -> Any:
-        """Does ``action()`` once, as `AsyncStatehouse.effect`; the claim spares it a lease."""
-        attempt = Attempt(self._client, self.agent_id, self.namespace, self.begin_transaction)
-        effect = Effect(run_id, name, key, arguments)
-        return await attempt.run(effect, action, unknown, failures)
+        """Runs an action once, as `AsyncStatehouse.effect`, requiring the claim."""
+        effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
+        store = EffectStore(self._client, self.agent_id, self.namespace, self)
+        return await store.run(effect, action, unknown, failures, ttl)
+
+    async def end_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
+        """Records the outcome of an effect that has none, as `AsyncStatehouse.end_effect`."""
+        store = EffectStore(self._client, self.agent_id, self.namespace, self)
+        return await store.settle(effect, result, error)
 
     async def put(
         self,

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 from statehouse_sdk import limits
 from statehouse_sdk.calls import leases
 from statehouse_sdk.client._sync import undo
-from statehouse_sdk.client._sync.effects import Attempt
+from statehouse_sdk.client._sync.effects import EffectStore
 from statehouse_sdk.errors import InvalidRequestError, StatehouseError
-from statehouse_sdk.models.leases import Effect, HeldLease
+from statehouse_sdk.models.effects import Effect
+from statehouse_sdk.models.leases import HeldLease
 from statehouse_sdk.wire.requests import checked_name, checked_us, checked_wait_s
 
 if TYPE_CHECKING:
@@ -20,12 +21,15 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from statehouse_sdk.client._sync.client import Statehouse
-    from statehouse_sdk.client._sync.effects import Unknown
+    from statehouse_sdk.client._sync.effects import Action, Unknown
     from statehouse_sdk.client._sync.transaction import Transaction
     from statehouse_sdk.models.events import MetadataFields, TransactionFields
     from statehouse_sdk.models.state import At
 
 Result = TypeVar("Result")
+
+_EFFECT_TTL_S_MAX = 10.0
+"""After a crash, the next owner of a claim waits at most this long for an effect's lease."""
 
 
 class Lease(HeldLease):
@@ -109,17 +113,22 @@ class Claim(Lease):
         self,
         run_id: str,
         name: str,
-        action: Callable[[], Any],
+        action: Action,
         *,
         key: str = "",
         arguments: Any = None,
         unknown: Unknown = None,
         failures: tuple[type[Exception], ...] = (),
     ) -> Any:
-        """Does ``action()`` once, as `Statehouse.effect`; the claim spares it a lease."""
-        attempt = Attempt(self._client, self.agent_id, self.namespace, self.begin_transaction)
-        effect = Effect(run_id, name, key, arguments)
-        return attempt.run(effect, action, unknown, failures)
+        """Runs an action once, as `Statehouse.effect`, requiring the claim."""
+        effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
+        store = EffectStore(self._client, self.agent_id, self.namespace, self)
+        return store.run(effect, action, unknown, failures, ttl)
+
+    def end_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
+        """Records the outcome of an effect that has none, as `Statehouse.end_effect`."""
+        store = EffectStore(self._client, self.agent_id, self.namespace, self)
+        return store.settle(effect, result, error)
 
     def put(
         self,
