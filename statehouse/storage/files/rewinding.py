@@ -3,11 +3,14 @@
 Their events say what they wrote. Receipts go, too, for some tell of commits that are gone: a client
 from before is told that the window has passed. Nothing brings erased values back, so no erasure is
 taken back.
+
+Retention runs on after the point that is restored, and keeps only what later commits needed. A
+point is accepted if every trimmed version had been replaced by then, and no fork still read one.
 """
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -18,9 +21,12 @@ from statehouse.core.apply.forgetting import pins
 from statehouse.core.apply.forgetting.trimmed import (
     EVERYTHING,
     SWEEP,
+    Reach,
     decode_fold,
+    encode_reach,
     fold_at,
     is_fold,
+    is_trimmed,
     reach_of,
 )
 from statehouse.core.apply.records import Records
@@ -61,6 +67,8 @@ if TYPE_CHECKING:
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _LEASES: Final = escaped(marks.LEASE)
+_PINNING: Final = (escaped(marks.LABEL), terminated(marks.FORK))
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _RULES: Final = terminated(marks.RULES)
 _COMMITS_A_WRITE: Final = 256
 _ROWS_A_WRITE: Final = 10_000
@@ -71,12 +79,12 @@ def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:
     """Takes back all commits after this one, or after this time.
 
     Returns the rules of retention, each with its namespace, that have trimmed what stays and are no
-    longer known. Raises StoreRefused, and leaves the database as it is if there is no such point.
+    longer known. Raises StoreRefused if the point cannot be restored; discard the database then.
     """
     database = Database(path)
     try:
         if isinstance(at, datetime):
-            time_us = int(at.timestamp() * 1e6)
+            time_us = max(0, (at - _EPOCH) // timedelta(microseconds=1))
             row = database.last(Table.TIMES, u64(time_us))
             end = codec.decode_state(database.get(Table.META, META_STATE) or b"").head.commit_ts
             at = 0 if row is None else last_by(database, time_us, number_of(row[1]), end)
@@ -99,12 +107,15 @@ class _Rewinding:
         self._deletes: list[Delete] = []
         self._rules: set[bytes] = set()
         """The keys of rules that were set or deleted since."""
+        self._marks: set[bytes] = set()
+        """The keys of labels and forks that were changed since, or ended with their agent."""
+        self._removed_at: dict[bytes, int] = {}
+        """The first removal since, by agent."""
 
     def run(self) -> list[tuple[str, Rule]]:
         state = codec.decode_state(self._database.get(Table.META, META_STATE) or b"")
         self._check(state)
-        fold = fold_at(self._database, self._last)
-        if fold is not None:
+        while (fold := fold_at(self._database, self._last)) is not None:
             # Where no version is missing, trimmed commits wrote nothing: it was the same before.
             self._last = fold.first - 1
         # The newest first: of an agent's lives, the one to bring back is found last.
@@ -125,6 +136,7 @@ class _Rewinding:
         for table in _OF_CLIENTS:
             self._deletes += [(table, key) for key, _ in self._database.forward(table, b"", b"")]
         self._set_pins()
+        self._set_reach()
         self._end(state)
         self._write()
         return self._forgotten_rules()
@@ -135,7 +147,12 @@ class _Rewinding:
             raise StoreRefused(
                 f"there is no commit {last or 'so early'}: the history has 1 to {head.commit_ts}"
             )
-        if head.erasures or head.erased[0] > last:
+        if head.erasures:
+            raise StoreRefused(
+                "an erasure was in progress when the backup was taken: restore all of it, or use "
+                "another backup"
+            )
+        if head.erased[0] > last:
             raise StoreRefused(
                 f"values were erased after commit {last}, and nothing brings them back: restore "
                 f"all, or commit {head.erased[0]} or a later one"
@@ -174,6 +191,7 @@ class _Rewinding:
             sessions_floor=self._last,
             claims=self._count_claims(),
             rules=self._count_rules(),
+            trimmed=min(state.head.trimmed, self._last),
             access=self._access(),
         )
         state = msgspec.structs.replace(state, head=head)
@@ -193,23 +211,69 @@ class _Rewinding:
         return count
 
     def _set_pins(self) -> None:
-        """Lets labels and forks need what they needed then: a row names their last setting."""
-        agents, changed = Agents(self._database, [], Records(self._database, 0, [])), set()
+        """Lets labels and forks need what they needed then: a row names their last setting.
+
+        Trimming drops the rows of marks that have changed, and then what only those needed.
+        """
+        agents = Agents(self._database, [], Records(self._database, 0, []))
         for key, row in self._database.forward(Table.PINS, b"", b""):
             if number_of(row) > self._last:
                 self._deletes.append((Table.PINS, key))
-                changed.add(key[len(agent_of(key)) + len(row) :])
-        for key in sorted(changed):
-            latest = self._database.get(Table.LATEST, key)
-            if latest is None:
-                continue
-            version, commit_ts, kind, _ = codec.decode_latest(latest)
-            record = self._database.get(Table.RECORDS, record_key(key, commit_ts, version))
-            _, agent_id, name = names(key)
-            mark = marks.mark_of(agent_id, name, kind, codec.record_value(record or b""))
-            if isinstance(mark, marks.Fork | marks.Label) and mark.commit_ts:
-                points = pins.points_of(agents, agent_of(key), mark, self._event(commit_ts).level)
-                self._puts += pins.rows_of(points, key, commit_ts)
+        for key in sorted(self._marks):
+            self._pin(agents, key)
+
+    def _pin(self, agents: Agents, key: bytes) -> None:
+        """Pins the points of a label or a fork again, if it is set and they are complete."""
+        agent, found = agent_of(key), self._last_record(key, self._last)
+        if found is None or is_trimmed(found[1]):
+            return
+        commit_ts, _ = record_place(found[0])
+        kind, _ = codec.decode_record_header(found[1])
+        _, agent_id, name = names(key)
+        mark = marks.mark_of(agent_id, name, kind, codec.record_value(found[1]))
+        if not isinstance(mark, marks.Fork | marks.Label) or not mark.commit_ts:
+            return
+        points = pins.points_of(agents, agent, mark, self._event(commit_ts).level)
+        life = agents.facts(agent)
+        if all(self._is_complete(agents, *point) for point in points):
+            self._puts += pins.rows_of(points, key, commit_ts)
+        elif isinstance(mark, marks.Fork) and life is not None and commit_ts > life.removed_at:
+            raise StoreRefused(
+                f"a rule of retention removed values that the fork {agent_id!r} still inherited at "
+                f"commit {self._last}: restore commit {self._removed_at[agent]} or a later one"
+            )
+
+    def _is_complete(self, agents: Agents, agent: bytes, point: int) -> bool:
+        """Whether none of the versions that an agent had at a point is trimmed."""
+        life = agents.life_at(agent, point)
+        if life is None or point >= reach_of(self._database, agent).state:
+            return True
+        for key, _ in self._database.forward(Table.LATEST, agent + b"\x00", agent):
+            found = self._last_record(key, point)
+            if found and is_trimmed(found[1]) and record_place(found[0])[0] > life.removed_at:
+                return False
+        return True
+
+    def _last_record(self, key: bytes, commit_ts: int) -> tuple[bytes, bytes] | None:
+        """The last record of a key up to a commit."""
+        found = self._database.first(Table.RECORDS, record_key(key, commit_ts))
+        return found if found is not None and found[0][:-PLACE_BYTES] == key else None
+
+    def _set_reach(self) -> None:
+        """Forgets trimmed events after the point, whose numbers will be used again.
+
+        Only events that wrote nothing can be among them, and those count for no namespace.
+        """
+        reach = reach_of(self._database, EVERYTHING)
+        if reach.events <= self._last:
+            return
+        spaces = [key for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")]
+        events = max(reach_of(self._database, key).events for key in spaces)
+        for key, row in self._database.backward(Table.EVENTS, u64(self._last), b""):
+            if is_fold(row) or number_of(key) <= events:
+                events = max(events, number_of(key))
+                break
+        self._puts.append((Table.TRIMMED, EVERYTHING, encode_reach(Reach(events, reach.state))))
 
     def _count_rules(self) -> int:
         spaces = [key + _RULES for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")]
@@ -258,6 +322,7 @@ class _Rewinding:
                 self._forget_fork(agent, record_key(key, *record), place)
             elif row.key == marks.REMOVED:
                 deletes.append((Table.LIVES, agent + place))
+                self._removed_at[agent] = event.commit_ts
             elif row.agent_id == marks.RULES:
                 self._rules.add(key)
             deletes.append((Table.RECORDS, record_key(key, *record)))
@@ -283,8 +348,10 @@ class _Rewinding:
 
     def _set_key(self, agent: bytes, key: bytes) -> None:
         """Writes what says how a key stands, from its last version that stays."""
-        found = self._database.first(Table.RECORDS, record_key(key, self._last))
-        if found is None or found[0][:-PLACE_BYTES] != key:
+        if key.startswith(_PINNING, len(agent)):
+            self._marks.add(key)
+        found = self._last_record(key, self._last)
+        if found is None:
             self._deletes += [(Table.LATEST, key), (Table.LIVE, key), (Table.LEASES, key)]
             return
         commit_ts, version = record_place(found[0])
@@ -295,6 +362,9 @@ class _Rewinding:
             self._deletes += [(Table.LIVE, key), (Table.LEASES, key)]
             return
         self._puts.append((Table.LIVE, key, b""))
+        if is_trimmed(found[1]):
+            # Only a removed agent loses its last versions. Its timers are void, its events gone.
+            return
         if key.startswith(_LEASES, len(agent)):
             self._puts.append((Table.LEASES, key, encode_lease(0, 0)))
         for name, due_us in _expiries(self._event(commit_ts)):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
-from datetime import UTC, datetime
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
@@ -11,6 +13,7 @@ from msgspec.structs import replace
 from statehouse_cluster.interfaces import Entry, Position
 
 from statehouse.core import codec, limits, marks
+from statehouse.core.apply.forgetting.trimmed import EVERYTHING, Reach, reach_of
 from statehouse.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
 from statehouse.core.levels import FEATURE_LEVEL
 from statehouse.core.lives import decode_agent
@@ -24,6 +27,7 @@ from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
 
 SECOND_US = 1_000_000
+DAY_US = 86_400 * SECOND_US
 SEEDS = (*range(6), 125)
 """In the last one a removal ends a value that was to expire."""
 EXACT = (
@@ -236,3 +240,151 @@ def test_the_admins_are_those_of_then(tmp_path):
         state = codec.decode_state(database.get(Table.META, META_STATE))
         database.release()
         assert state.head.access == expected
+
+
+# -- Trimmed history
+
+TRIMMED_SEEDS = range(2)
+
+
+def sweep(store, time_us):
+    """Applies enough steps of trimming for several passes over a short history."""
+    for _ in range(4):
+        store.apply(group(at_us=time_us, trims=True))
+
+
+def visible(store):
+    """What clients can read at the last commit, and what is due to expire."""
+    with store.view() as view:
+        agents = [agent.agent_id for agent in view.agents("default") if agent]
+        state = {name: [row for row in view.scan("default", name) if row] for name in agents}
+        keys = [view.get("default", name, key) for name in "abc" for key in ("k", "l", "m/1")]
+        faults = [row.fault for row in view.verify() if row and row.fault]
+    tables = rows(store._database)
+    same = (Table.AGENTS, Table.LIVES, Table.FORKS, Table.LEASES, Table.EXPIRIES)
+    head = store.head.chain_hash, store.head.claims
+    return state, keys, faults, head, {table: tables[table] for table in same}
+
+
+def make_trimmed_history(folder, random):
+    """Applies a random log with retention; returns what was visible at each commit."""
+    store, time_us = OnRocksDB(folder), START_US
+    store.commit(Writer().submit(mark(marks.Rule(versions=1))))
+    expected = {}
+    for client in range(2, 70):
+        head = store.store.head.commit_ts
+        operation = random.choices(
+            [random_operation(random, head), create("k", agent=random.choice("abc"))], (9, 1)
+        )[0]
+        if random.random() < 0.1:
+            operation = mark(marks.Removal(), agent=random.choice("abc"))
+        elif client < 30 and random.random() < 0.05:
+            operation = mark(marks.Erasure("k"), agent=random.choice("abc"))
+        command = Writer(client).submit(operation, born_at=head)
+        if random.random() < 0.1:
+            with store.view() as view:
+                command = ended(view, random)
+        time_us += SECOND_US
+        store.commit(command, at_us=time_us)
+        while store.store.head.erasures:
+            store.apply(group(at_us=time_us, erases=True))
+        expected.setdefault(store.store.head.commit_ts, visible(store.store))
+        if client < 55 and random.random() < 0.15:
+            time_us += 2 * limits.RECEIPT_WINDOW_US
+            sweep(store, time_us)
+    store.close()
+    return expected
+
+
+@contextmanager
+def rewound(folder, at):
+    """Opens a copy of the store in `folder` that was rewound."""
+    (source,) = (folder / "state").glob("db-*")
+    copy = shutil.copytree(source, folder / f"copy-{at}")
+    rewind(copy, at)
+    restored = OnRocksDB(folder / f"restored-{at}")
+    try:
+        restored.store.install(copy)
+        restored.rows = restored.store._database
+        restored.index = restored.store.position().index
+        yield restored
+    finally:
+        restored.close()
+
+
+@pytest.mark.parametrize("seed", TRIMMED_SEEDS)
+def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, seed):
+    expected = make_trimmed_history(tmp_path, Random(seed))
+    points, restored_points = sorted(expected)[::-3][:8], 0
+    for at in points:
+        try:
+            with rewound(tmp_path, at) as restored:
+                if restored.store.head.commit_ts == at:
+                    assert visible(restored.store) == expected[at], at
+                before = visible(restored.store)
+                sweep(restored, restored.store.head.committed_at_us + 100 * DAY_US)
+                assert visible(restored.store) == before, at
+                restored_points += 1
+        except StoreRefused as error:
+            if not re.search("retention removed|were erased", str(error)):
+                raise
+    assert restored_points
+
+
+def commit_all(folder, *operations, key_prefix=""):
+    """Commits each operation a day after the previous one, then trims all that no rule keeps."""
+    store = OnRocksDB(folder)
+    for day, operation in enumerate((mark(marks.Rule("", key_prefix, versions=1)), *operations)):
+        command = Writer(day + 1).submit(operation, born_at=day)
+        answer = store.commit(command, at_us=START_US + day * DAY_US)[0]
+        assert answer.commit_ts == day + 1
+    sweep(store, START_US + 100 * DAY_US)
+    store.close()
+
+
+def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
+    removal = mark(marks.Removal())
+    commit_all(tmp_path, write("k"), removal, write("k", agent="b"), write("k", b"2"))
+    with rewound(tmp_path, 4) as restored:
+        state, _, faults, *_ = visible(restored.store)
+    assert ([name for name, records in state.items() if records], faults) == (["b"], [])
+
+
+def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
+    fork, removal = mark(marks.Fork("a", 2), agent="b"), mark(marks.Removal(), agent="b")
+    commit_all(tmp_path, write("k"), fork, write("k", b"2"), write("l"), removal)
+    with (
+        pytest.raises(StoreRefused, match=r"fork 'b' .* commit 6 or a later"),
+        rewound(tmp_path, 5),
+    ):
+        pass
+    with rewound(tmp_path, 6) as restored:
+        assert restored.store.head.commit_ts == 6
+
+
+@pytest.mark.parametrize(("other_point", "pins"), [(2, 2), (5, 1)])
+def test_label_deleted_later_pins_its_point_again_unless_it_is_trimmed(tmp_path, other_point, pins):
+    label, deletion = mark(marks.Label("l", 2)), mark(marks.Label("l", 0))
+    other = mark(marks.Label("m", other_point))
+    operations = write("k"), label, write("k", b"2"), write("l"), other, deletion
+    commit_all(tmp_path, *operations, key_prefix="k")
+    with rewound(tmp_path, 6) as restored:
+        assert len(rows(restored.rows)[Table.PINS]) == pins
+
+
+def test_events_trimmed_after_the_point_leave_no_trace(tmp_path):
+    commit_all(tmp_path, write("k"), write("l"), create("k"), create("k"), write("m"))
+    with rewound(tmp_path, 3) as restored:
+        assert reach_of(restored.rows, EVERYTHING) == Reach(0, 0)
+
+
+def test_exact_time_of_a_commit_includes_it(tmp_path):
+    store, time_us = OnRocksDB(tmp_path), 2_200_000_000_000_003
+    store.commit(Writer(1).submit(write("k")))
+    store.commit(Writer(2).submit(write("k"), born_at=1), at_us=time_us)
+    store.close()
+    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
+    with rewound(tmp_path, moment) as restored:
+        assert restored.store.head.commit_ts == 2
+    with pytest.raises(StoreRefused, match="so early"), rewound(tmp_path, moment.replace(1960)):
+        pass
