@@ -1,8 +1,14 @@
-"""Keeps the files of Anthropic's memory tool as keys of one agent, named by their paths."""
+"""Keeps the files of Anthropic's memory tool as keys of one agent.
+
+A file is the key `/memories/<random id>` with the value ``{"path": ..., "text": ...}``. The model
+chooses the paths, so they are content, and key names cannot be erased. A renamed file keeps its
+key. Earlier releases used the path as the key and the text as the value; those keys stay in use.
+"""
 
 from __future__ import annotations
 
 import posixpath
+from secrets import token_hex
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +19,8 @@ from anthropic.lib.tools import (
 )
 
 from statehouse_integrations.batching import OPERATIONS_MAX
-from statehouse_integrations.clients import verifying
+from statehouse_integrations.clients import arun, run, verifying
+from statehouse_integrations.deletion import finish_erasures, schedule_erasure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,6 +30,7 @@ if TYPE_CHECKING:
 _ACTOR: Final = "anthropic-memory"
 _ROOT: Final = "/memories"
 _CLEAR: Final = SimpleNamespace(command="clear")
+_DELETING: Final = ("delete", "clear")
 
 Files = dict[str, str]
 """The text of each file by its path. Folders are there while they hold a file."""
@@ -34,73 +42,139 @@ class StatehouseMemoryTool(BetaAbstractMemoryTool):
     Each command is one commit and reads the whole memory, so give an agent of its own to each. Only
     the deletion of more than 1,000 files takes several. A file has at most 1 MiB (TooLargeError).
     What the model does wrong is a ToolError.
+
+    Args:
+        client: The client to use.
+        agent_id: The agent that holds the files.
+        erase_on_delete: Whether the command `delete` and `clear_all_memory` also erase the files
+            from history, with their paths. Editing a file never erases its earlier text.
+        **options: Passed to Anthropic's base class.
     """
 
-    def __init__(self, client: Statehouse, agent_id: str = "memory", **options: Any) -> None:
+    def __init__(
+        self,
+        client: Statehouse,
+        agent_id: str = "memory",
+        *,
+        erase_on_delete: bool = False,
+        **options: Any,
+    ) -> None:
         super().__init__(**options)
         self._client = verifying(client)
         self._agent_id = agent_id
+        self._erase_on_delete = erase_on_delete
 
     def _run(self, command: Any) -> str:
-        def run(tx: Transaction) -> str | None:
-            return _apply(tx, self._agent_id, command, tx.scan_prefix(self._agent_id, f"{_ROOT}/"))
+        erase = self._erase_on_delete and command.command in _DELETING
+        metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-        text = None
-        while text is None:
-            text = self._client.transact(run, actor=_ACTOR, reason=command.command)
+        def apply(tx: Transaction) -> str | None:
+            rows = tx.scan_prefix(self._agent_id, f"{_ROOT}/")
+            return _apply(tx, self._agent_id, command, rows, erase)
+
+        if erase:
+            # The retry of an interrupted delete does not find its file.
+            run(finish_erasures(self._client, self._agent_id, **metadata))
+        while (text := self._client.transact(apply, **metadata)) is None:
+            pass
+        if erase:
+            run(finish_erasures(self._client, self._agent_id, **metadata))
         return text
 
     view = create = str_replace = insert = delete = rename = _run
 
     def clear_all_memory(self) -> str:
-        """Deletes all files; history keeps them."""
+        """Deletes all files; history keeps them unless `erase_on_delete` is set."""
         return self._run(_CLEAR)
 
 
 class AsyncStatehouseMemoryTool(BetaAsyncAbstractMemoryTool):
     """`StatehouseMemoryTool` for asyncio."""
 
-    def __init__(self, client: AsyncStatehouse, agent_id: str = "memory", **options: Any) -> None:
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        agent_id: str = "memory",
+        *,
+        erase_on_delete: bool = False,
+        **options: Any,
+    ) -> None:
         super().__init__(**options)
         self._client = verifying(client)
         self._agent_id = agent_id
+        self._erase_on_delete = erase_on_delete
 
     async def _run(self, command: Any) -> str:
-        async def run(tx: AsyncTransaction) -> str | None:
-            rows = await tx.scan_prefix(self._agent_id, f"{_ROOT}/")
-            return _apply(tx, self._agent_id, command, rows)
+        erase = self._erase_on_delete and command.command in _DELETING
+        metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-        text = None
-        while text is None:
-            text = await self._client.transact(run, actor=_ACTOR, reason=command.command)
+        async def apply(tx: AsyncTransaction) -> str | None:
+            rows = await tx.scan_prefix(self._agent_id, f"{_ROOT}/")
+            return _apply(tx, self._agent_id, command, rows, erase)
+
+        if erase:
+            await arun(finish_erasures(self._client, self._agent_id, **metadata))
+        while (text := await self._client.transact(apply, **metadata)) is None:
+            pass
+        if erase:
+            await arun(finish_erasures(self._client, self._agent_id, **metadata))
         return text
 
     view = create = str_replace = insert = delete = rename = _run
 
     async def clear_all_memory(self) -> str:
-        """Deletes all files; history keeps them."""
+        """Deletes all files; history keeps them unless `erase_on_delete` is set."""
         return await self._run(_CLEAR)
 
 
 def _apply(
-    tx: Transaction | AsyncTransaction, agent_id: str, command: Any, rows: list[StateResult]
+    tx: Transaction | AsyncTransaction,
+    agent_id: str,
+    command: Any,
+    rows: list[StateResult],
+    erase: bool,
 ) -> str | None:
     """Runs a command on the files and writes what it changed; returns the text for the model.
 
     None: it deletes more files than one transaction can, so it must run again.
     """
-    before: dict[str, Any] = {row.key: row.value for row in rows}
-    files = dict(before)
+    # A merge or a revert can leave several keys with one path. The last one written is the file.
+    stored = {row.key: _stored_file(row) for row in sorted(rows, key=lambda row: row.commit_ts)}
+    files = dict(stored.values())
+    before = dict(files)
     text = _COMMANDS[command.command](files, command)
-    gone = sorted(before.keys() - files.keys())
-    for path in gone[:OPERATIONS_MAX]:
-        tx.delete(agent_id, path)
-    for path, content in files.items():
-        if before.get(path) != content:
-            tx.write(agent_id, path, content)
-    if files == before:
+    paths = {key: _path_after(command, path) for key, (path, _) in stored.items()}
+    deleted = [key for key, path in paths.items() if path not in files]
+    for key in deleted[:OPERATIONS_MAX]:
+        tx.delete(agent_id, key)
+    for key, path in paths.items():
+        if path in files and before.get(path) != files[path]:
+            tx.write(agent_id, key, {"path": path, "text": files[path]})
+    for path in files.keys() - paths.values():
+        tx.write(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
+    if erase and command is _CLEAR:
+        schedule_erasure(tx, agent_id, prefixes=[f"{_ROOT}/"])
+    elif erase:
+        schedule_erasure(tx, agent_id, keys=deleted[:OPERATIONS_MAX])
+    elif files == before:
         tx.abort()
-    return text if len(gone) <= OPERATIONS_MAX else None
+    return text if len(deleted) <= OPERATIONS_MAX else None
+
+
+def _stored_file(row: Any) -> tuple[str, str]:
+    """The path and the text of a file."""
+    if isinstance(row.value, str):
+        return row.key, row.value
+    return row.value["path"], row.value["text"]
+
+
+def _path_after(command: Any, path: str) -> str:
+    """Where a file is after a command that succeeded."""
+    if command.command == "rename":
+        old = _checked(command.old_path)
+        if path == old or path.startswith(f"{old}/"):
+            return _checked(command.new_path) + path.removeprefix(old)
+    return path
 
 
 def _view(files: Files, command: Any) -> str:

@@ -4,16 +4,17 @@ The agent is called `claude/<project>/<session>`. Its keys:
 
     entry/<subpath>/<order>    an entry; the main transcript has no subpath, a subagent's has one
     uuid/<subpath>/<mark>      marks an entry that is stored, so that a repeated one is not: its
-                               uuid, or a hash of it and of an entry beside it that has a uuid
-    part/<subpath>/<hash>/<n>  parts of an entry above 1 MiB; the entry names them: [hash, count]
+                               uuid, or its offset from an entry beside it that has one. The second
+                               kind holds the hashes of the entries that were stored there.
+    part/<subpath>/<name>/<n>  parts of an entry above 1 MiB; the entry names them: [name, count]
     subpath/<subpath>          marks a transcript beside the main one
     summary                    what the SDK lists the session by, written with each main entry
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
@@ -21,16 +22,19 @@ from urllib.parse import quote, unquote
 
 from claude_agent_sdk import SessionStore, fold_session_summary
 
-from statehouse import AgentNotFoundError, Get
+from statehouse import Get, InvalidRequestError
 from statehouse_integrations.batching import (
     OPERATIONS_MAX,
+    append_all,
     batches,
     decoded,
     encoded,
     load_large,
+    new_salt,
     store_large,
 )
-from statehouse_integrations.clients import verifying
+from statehouse_integrations.clients import arun, verifying
+from statehouse_integrations.deletion import delete_agent, finish_erasures, schedule_erasure
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,28 +50,44 @@ if TYPE_CHECKING:
     from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 
 _ACTOR: Final = "claude-agent-sdk"
+_TRANSCRIPT_KINDS: Final = ("entry", "uuid", "part")
+"""Deleted in this order: no entry is ever there without its mark and its parts."""
 
-_Marked = tuple[str | None, "SessionStoreEntry"]
-"""An entry, and the mark by which it is known again."""
+
+@dataclass(frozen=True, slots=True)
+class _Marked:
+    """An entry, and the mark by which it is recognized if its batch is repeated."""
+
+    entry: SessionStoreEntry
+    mark: str = ""
+    """Empty if no entry of the batch has a uuid."""
+    digest: str = ""
+    """The hash of an entry without a uuid. It is only stored in values, which can be erased."""
 
 
 class StatehouseSessionStore(SessionStore):
     """A `SessionStore` for ``ClaudeAgentOptions(session_store=...)``; the client stays yours.
 
     Every method raises the client's errors.
+
+    Args:
+        client: The client to use.
+        erase_on_delete: Whether `delete` also erases the transcripts from history, and from forks
+            of the session.
     """
 
-    def __init__(self, client: AsyncStatehouse) -> None:
+    def __init__(self, client: AsyncStatehouse, *, erase_on_delete: bool = False) -> None:
         self._client = verifying(client)
+        self._erase_on_delete = erase_on_delete
 
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
         """Adds entries behind all others; leaves out those that a repeated batch brings again.
 
         A batch without any uuid is always new, as the SDK asks.
         """
-        marked = zip(_marks(entries), entries, strict=True)
-        for batch in batches(marked, lambda one: len(json.dumps(one[1])), operations=2):
-            await self._client.transact(partial(self._append, key=key, batch=batch), actor=_ACTOR)
+        for batch in batches(_marked(entries), lambda item: len(json.dumps(item.entry)), 2):
+            append = partial(self._append, key=key, batch=batch, salt=new_salt())
+            await self._client.transact(append, actor=_ACTOR)
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
         """All entries in order, or None if there are none."""
@@ -87,15 +107,25 @@ class StatehouseSessionStore(SessionStore):
         ]
 
     async def delete(self, key: SessionKey) -> None:
-        """Deletes a session with all its transcripts, or the one transcript of a subpath."""
-        if _subpath(key):
-            while await self._client.transact(
-                partial(_delete_some, key=key), actor=_ACTOR, reason="transcript deleted"
-            ):
-                pass
+        """Deletes a session with all its transcripts, or the one transcript of a subpath.
+
+        Raises:
+            InvalidRequestError: The subpath is an empty string.
+        """
+        agent_id, erase = _agent_id(key), self._erase_on_delete
+        if key.get("subpath") is None:
+            metadata = {"actor": _ACTOR, "reason": "session deleted"}
+            await arun(delete_agent(self._client, agent_id, erase=erase, **metadata))
             return
-        with contextlib.suppress(AgentNotFoundError):
-            await self._client.remove_agent(_agent_id(key), actor=_ACTOR, reason="session deleted")
+        if not key["subpath"]:
+            raise InvalidRequestError(
+                "subpath is empty, so nothing was deleted; omit it to delete the whole session"
+            )
+        reason, delete_some = "transcript deleted", partial(_delete_some, key=key, erase=erase)
+        while await self._client.transact(delete_some, actor=_ACTOR, reason=reason):
+            pass
+        if erase:
+            await arun(finish_erasures(self._client, agent_id, actor=_ACTOR, reason=reason))
 
     async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
         """The subpaths of a session's other transcripts."""
@@ -117,15 +147,16 @@ class StatehouseSessionStore(SessionStore):
             }
         return summaries
 
-    async def _append(self, tx: AsyncTransaction, key: SessionKey, batch: list[_Marked]) -> None:
+    async def _append(
+        self, tx: AsyncTransaction, key: SessionKey, batch: list[_Marked], salt: bytes
+    ) -> None:
         agent_id, subpath = _agent_id(key), _subpath(key)
-        entries = await _mark_new(tx, agent_id, f"uuid/{subpath}/", batch)
+        entries = await self._mark_new(tx, agent_id, f"uuid/{subpath}/", batch)
         if not entries:
             tx.abort()
             return
-        place = agent_id, _parts(key)
-        for stored in await store_large(self._client, tx, *place, entries, _ACTOR):
-            tx.append(agent_id, f"entry/{subpath}/", stored)
+        stored = await store_large(self._client, tx, agent_id, _parts(key), entries, _ACTOR, salt)
+        await append_all(self._client, tx, agent_id, f"entry/{subpath}/", stored)
         if subpath:
             tx.create(agent_id, f"subpath/{subpath}", None)
             return
@@ -137,60 +168,69 @@ class StatehouseSessionStore(SessionStore):
         folded = fold_session_summary(summary, key, entries)
         tx.write(agent_id, "summary", encoded(folded["data"])[0])
 
+    async def _mark_new(
+        self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_Marked]
+    ) -> list[SessionStoreEntry]:
+        """The entries that are not stored yet; marks them."""
+        rows = await tx.get_many(agent_id, [prefix + item.mark for item in batch if item.mark])
+        digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
+        # Earlier releases put the hash in the key. A transaction would store the names it reads.
+        old_keys = [f"{prefix}+{item.digest}" for item in batch if item.digest]
+        old_marks = await self._client.get_many(agent_id, old_keys)
+        new = []
+        for item in batch:
+            key = prefix + item.mark
+            if item.digest:
+                if item.digest in digests.get(key, []) or old_marks[f"{prefix}+{item.digest}"]:
+                    continue
+                digests[key] = [*digests.get(key, []), item.digest]
+                tx.write(agent_id, key, digests[key])
+            elif item.mark:
+                if key in digests:
+                    continue
+                digests[key] = []
+                tx.write(agent_id, key, None)
+            new.append(item.entry)
+        return new
 
-def _marks(entries: list[SessionStoreEntry]) -> list[str | None]:
-    """What each entry of a batch is known by; None: no entry of it has a uuid."""
-    named = [place for place, entry in enumerate(entries) if entry.get("uuid")]
-    if not named:
-        return [None] * len(entries)
-    marks: list[str | None] = []
-    near = named[0]
-    for place, entry in enumerate(entries):
+
+def _marked(entries: list[SessionStoreEntry]) -> list[_Marked]:
+    """The entries of a batch with their marks."""
+    uuid_indexes = [index for index, entry in enumerate(entries) if entry.get("uuid")]
+    if not uuid_indexes:
+        return [_Marked(entry) for entry in entries]
+    marked = []
+    near = uuid_indexes[0]
+    for index, entry in enumerate(entries):
         if entry.get("uuid"):
-            near = place
-            marks.append(_quoted(entry["uuid"]))
+            near = index
+            marked.append(_Marked(entry, _quoted(entry["uuid"])))
         else:
-            told = json.dumps([entries[near]["uuid"], place - near, entry], sort_keys=True)
-            marks.append(f"+{sha256(told.encode()).hexdigest()}")
-    return marks
+            uuid, offset = entries[near]["uuid"], index - near
+            digest = sha256(json.dumps([uuid, offset, entry], sort_keys=True).encode()).hexdigest()
+            marked.append(_Marked(entry, f"{_quoted(uuid)}/{offset}", digest))
+    return marked
 
 
-async def _mark_new(
-    tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_Marked]
-) -> list[SessionStoreEntry]:
-    """The entries that are not stored yet; marks them."""
-    rows = await tx.get_many(agent_id, [prefix + mark for mark, _ in batch if mark])
-    stored = {key for key, row in rows.items() if row.exists}
-    new = []
-    for mark, entry in batch:
-        if mark:
-            if prefix + mark in stored:
-                continue
-            tx.write(agent_id, prefix + mark, None)
-            stored.add(prefix + mark)
-        new.append(entry)
-    return new
-
-
-async def _delete_some(tx: AsyncTransaction, key: SessionKey) -> bool:
-    """Deletes what one transaction can of a transcript; returns whether more may be left.
-
-    Entries go first: none is ever there without its mark and its parts.
-    """
+async def _delete_some(tx: AsyncTransaction, key: SessionKey, erase: bool) -> bool:
+    """Deletes what one transaction can of a transcript; returns whether more may be left."""
     agent_id, subpath = _agent_id(key), _subpath(key)
-    room = OPERATIONS_MAX
-    for kind in ("entry", "uuid", "part"):
-        names = await tx.list_keys(agent_id, prefix=f"{kind}/{subpath}/", limit=room)
-        for name in names:
-            tx.delete(agent_id, name)
-        room -= len(names)
-        if not room:
-            return True
-    if (await tx.get(agent_id, f"subpath/{subpath}")).exists:
-        tx.delete(agent_id, f"subpath/{subpath}")
-    elif room == OPERATIONS_MAX:
+    prefixes = [f"{kind}/{subpath}/" for kind in _TRANSCRIPT_KINDS]
+    keys: list[str] = []
+    for prefix in prefixes:
+        keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
+    has_more = len(keys) == OPERATIONS_MAX
+    listing = await tx.get(agent_id, f"subpath/{subpath}")
+    if listing.exists and not has_more:
+        keys.append(listing.key)
+    for name in keys:
+        tx.delete(agent_id, name)
+    # A transcript that was deleted earlier is still in history.
+    if erase and (keys or listing.version):
+        schedule_erasure(tx, agent_id, prefixes=prefixes)
+    elif not keys:
         tx.abort()
-    return False
+    return has_more
 
 
 def _agent_id(key: Mapping[str, Any]) -> str:

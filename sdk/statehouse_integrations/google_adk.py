@@ -6,29 +6,44 @@ share lies in `google-adk/<app>/<user>`, and what all users share in `google-adk
     session            the time of the last event; null before the first
     state/<key>        a value of the state, in the agent of its scope
     event/<order>      an event
-    part/<hash>/<n>    parts of a large event, which names them: [hash, count]
-    digest/<sha256>    marks an event that is stored, so that a repeated one is not
+    part/<name>/<n>    parts of a large event, which names them: [name, count]
+    stored/<hash>      marks an event that is stored, so that a repeated one is not. The name is a
+                       hash of its id and time; the value has a hash of the event, and the revision
+                       that it was appended to.
+
+The revision of a session is the commit_ts of its key `session`, which every event rewrites. A
+`Session` object carries the revision that it was read at, where ADK's database service keeps its.
 """
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import hashlib
 import json
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 from uuid import uuid4
+from weakref import WeakValueDictionary
 
+from google.adk.errors import StaleSessionError
 from google.adk.errors.already_exists_error import AlreadyExistsError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
 from google.adk.events.event import Event
 from google.adk.sessions import BaseSessionService, Session, State
 from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
-from statehouse import AgentNotFoundError, ConflictError, Get, Scan
-from statehouse_integrations.batching import decoded, encoded, load_large, store_large
-from statehouse_integrations.clients import verifying
+from statehouse import ConflictError, Get, Scan
+from statehouse_integrations.batching import (
+    append_all,
+    decoded,
+    encoded,
+    load_large,
+    new_salt,
+    store_large,
+)
+from statehouse_integrations.clients import arun, verifying
+from statehouse_integrations.deletion import delete_agent
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
@@ -43,10 +58,17 @@ class StatehouseSessionService(BaseSessionService):
     """A session service for ``Runner(session_service=...)``; the client stays yours.
 
     Besides the errors that ADK knows, every method raises the client's.
+
+    Args:
+        client: The client to use.
+        erase_on_delete: Whether `delete_session` also erases the session from history, and erases
+            and removes its forks. The state of `user:` and `app:` stays.
     """
 
-    def __init__(self, client: AsyncStatehouse) -> None:
+    def __init__(self, client: AsyncStatehouse, *, erase_on_delete: bool = False) -> None:
         self._client = verifying(client)
+        self._erase_on_delete = erase_on_delete
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def create_session(
         self,
@@ -60,7 +82,18 @@ class StatehouseSessionService(BaseSessionService):
         session_id = (session_id or "").strip() or str(uuid4())
         session = Session(app_name=app_name, user_id=user_id, id=session_id, state=state or {})
         tx = self._client.begin_transaction(actor=_ACTOR, reason="session created")
-        tx.write(_agent_id(app_name, user_id, session_id), "session", None, if_absent=True)
+        agent_id = _agent_id(app_name, user_id, session_id)
+        # A new session must not adopt what a partial erasure left of an earlier one.
+        head, *remains = await tx.read(
+            Get(agent_id, "session"),
+            Scan(agent_id, "event/", limit=1),
+            Scan(agent_id, "state/", limit=1),
+        )
+        if any(remains) and not head.exists:
+            raise AlreadyExistsError(
+                f"Session with id {session_id} was partly erased. Delete it to reuse its id."
+            )
+        tx.write(agent_id, "session", None, if_absent=True)
         _write_state(tx, session, session.model_dump(mode="json")["state"])
         try:
             await tx.commit()
@@ -133,8 +166,8 @@ class StatehouseSessionService(BaseSessionService):
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Deletes a session, if there is one; the state that others share stays."""
         agent_id = _agent_id(app_name, user_id, session_id.strip())
-        with contextlib.suppress(AgentNotFoundError):
-            await self._client.remove_agent(agent_id, actor=_ACTOR, reason="session deleted")
+        metadata = {"actor": _ACTOR, "reason": "session deleted"}
+        await arun(delete_agent(self._client, agent_id, erase=self._erase_on_delete, **metadata))
 
     async def get_user_state(self, *, app_name: str, user_id: str) -> dict[str, Any]:
         """What all sessions of a user share, without the prefix `user:`."""
@@ -143,35 +176,71 @@ class StatehouseSessionService(BaseSessionService):
     async def append_event(self, session: Session, event: Event) -> Event:
         """Stores an event and what it changes in one commit, then adds it to `session`.
 
-        An equal event is stored once, so a failed call may be repeated. Several programs may add to
-        one session: their events follow each other. Raises SessionNotFoundError.
+        An equal event is stored once, so a failed call may be repeated.
+
+        Raises:
+            SessionNotFoundError: The session was deleted.
+            StaleSessionError: The stored session changed after `session` was read. Nothing was
+                written; get the session again.
         """
         if event.partial:
             return event
-        append = partial(self._append, session=session, event=_as_json(event))
-        is_new = await self._client.transact(append, actor=_ACTOR, run_id=event.invocation_id)
-        if not is_new and event in session.events:
-            return event
-        event = await super().append_event(session, event)
-        session.last_update_time = event.timestamp
-        return event
-
-    async def _append(self, tx: AsyncTransaction, session: Session, event: dict[str, Any]) -> bool:
-        """Stores the event unless an equal one is there; returns whether it did."""
         agent_id = _agent_id(session.app_name, session.user_id, session.id)
-        digest = hashlib.sha256(json.dumps(event, sort_keys=True).encode()).hexdigest()
-        head, mark = await tx.read(Get(agent_id, "session"), Get(agent_id, f"digest/{digest}"))
+        append = partial(self._append, session=session, event=_as_json(event), salt=new_salt())
+        # Tasks that share one `Session` object must not make each other stale.
+        async with self._locks.setdefault(agent_id, asyncio.Lock()):
+            tx, mark = await self._client.transact(append, actor=_ACTOR, run_id=event.invocation_id)
+            if mark is None:
+                session._storage_update_marker = str(tx.commit_ts)
+            elif event in session.events:
+                return event
+            elif mark.value["revision"] == getattr(session, "_storage_update_marker", None):
+                # The call that stored it failed after its commit.
+                session._storage_update_marker = str(mark.commit_ts)
+            event = await super().append_event(session, event)
+            session.last_update_time = event.timestamp
+            return event
+
+    async def _append(
+        self, tx: AsyncTransaction, session: Session, event: dict[str, Any], salt: bytes
+    ) -> tuple[AsyncTransaction, Any]:
+        """Stores the event; returns the transaction, and the mark if it was stored already."""
+        agent_id = _agent_id(session.app_name, session.user_id, session.id)
+        mark_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
+        head, mark = await tx.read(Get(agent_id, "session"), Get(agent_id, mark_key))
         if not head.exists:
             raise SessionNotFoundError(f"Session {session.id} not found.")
-        if mark.exists:
+        if mark.exists and mark.value["digest"] == digest:
             tx.abort()
-            return False
-        (stored,) = await store_large(self._client, tx, agent_id, _PARTS, [event], _ACTOR)
-        tx.append(agent_id, "event/", stored)
-        tx.write(agent_id, f"digest/{digest}", None)
+            return tx, mark
+        if await self._is_stale(tx, agent_id, session, head):
+            raise StaleSessionError(
+                f"Session {session.id} was modified in storage after it was loaded, so the event"
+                " was not appended. Reload the session before appending more events."
+            )
+        stored = await store_large(self._client, tx, agent_id, _PARTS, [event], _ACTOR, salt)
+        await append_all(self._client, tx, agent_id, "event/", stored)
+        tx.write(agent_id, mark_key, {"digest": digest, "revision": str(head.commit_ts)})
         tx.write(agent_id, "session", event["timestamp"])
         _write_state(tx, session, event.get("actions", {}).get("state_delta", {}))
-        return True
+        return tx, None
+
+    async def _is_stale(
+        self, tx: AsyncTransaction, agent_id: str, session: Session, head: Any
+    ) -> bool:
+        revision = getattr(session, "_storage_update_marker", None)
+        if revision is not None:
+            return bool(revision != str(head.commit_ts))
+        # The object was built by hand or deserialized: it is current if it has the last event.
+        rows = await tx.scan_prefix(agent_id, "event/", limit=1, reverse=True)
+        last = await load_large(self._client, agent_id, _PARTS, rows)
+        if session.events:
+            return not last or last[0]["id"] != session.events[-1].id
+        return bool(last) and head.value != session.last_update_time
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 
 def _as_json(event: Event) -> dict[str, Any]:
@@ -201,13 +270,15 @@ def _write_state(tx: AsyncTransaction, session: Session, state: dict[str, Any]) 
 def _session(names: tuple[str, ...], head: Any, own: Any, users: Any, apps: Any) -> Session:
     """A session without events, from its head and the rows of the state in each scope."""
     app_name, user_id, session_id = names
-    return Session(
+    session = Session(
         app_name=app_name,
         user_id=user_id,
         id=session_id,
         state=_state(own) | _state(apps, State.APP_PREFIX) | _state(users, State.USER_PREFIX),
         last_update_time=head.value or head.committed_at.timestamp(),
     )
+    session._storage_update_marker = str(head.commit_ts)
+    return session
 
 
 def _state(rows: list[StateResult], scope: str = "") -> dict[str, Any]:

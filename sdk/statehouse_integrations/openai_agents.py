@@ -1,15 +1,14 @@
 """Keeps the sessions of the OpenAI Agents SDK, each in an agent of its own.
 
 The agent is called `openai-agents/<session id>`; its keys are `item/<order>`, and for the parts of
-large items `part/<hash>/<number>`.
+large items `part/<name>/<number>`.
 """
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 try:
     from agents.memory import (
@@ -23,9 +22,17 @@ except ModuleNotFoundError as error:
     missing = "the OpenAI Agents SDK is not installed: pip install openai-agents"
     raise ModuleNotFoundError(missing, name=error.name) from None
 
-from statehouse import AgentNotFoundError
-from statehouse_integrations.batching import OPERATIONS_MAX, load_large, store_large
-from statehouse_integrations.clients import verifying
+from statehouse_integrations.batching import (
+    OPERATIONS_MAX,
+    append_all,
+    is_large,
+    load_large,
+    new_salt,
+    parts_prefix,
+    store_large,
+)
+from statehouse_integrations.clients import arun, verifying
+from statehouse_integrations.deletion import delete_agent, finish_erasures, schedule_erasure
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -33,6 +40,8 @@ if TYPE_CHECKING:
     from agents import TResponseInputItem
 
     from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+
+Result = TypeVar("Result")
 
 _ACTOR: Final = "openai-agents"
 _ITEMS: Final = "item/"
@@ -55,8 +64,15 @@ class _Snapshot:
 class StatehouseSession:
     """A `Session` for ``Runner.run(..., session=...)``; the client stays yours.
 
-    session_settings: its `limit` holds where a call names none. Every method raises the client's
-    errors. An interrupted write settles before the interruption goes on.
+    Every method raises the client's errors. An interrupted write settles before the interruption
+    goes on.
+
+    Args:
+        session_id: Names the agent, `openai-agents/<session id>`.
+        client: The client to use.
+        session_settings: Its `limit` applies where a call names none.
+        erase_on_delete: Whether `clear_session`, `pop_item` and compaction also erase the items
+            that they remove from history, and from forks of the session.
     """
 
     def __init__(
@@ -64,11 +80,14 @@ class StatehouseSession:
         session_id: str,
         client: AsyncStatehouse,
         session_settings: SessionSettings | dict[str, Any] | None = None,
+        *,
+        erase_on_delete: bool = False,
     ) -> None:
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
         self._client = verifying(client)
         self._agent_id = f"openai-agents/{session_id}"
+        self._erase_on_delete = erase_on_delete
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         """The last `limit` items, or all of them, in order."""
@@ -91,21 +110,25 @@ class StatehouseSession:
         async def add() -> None:
             for start in range(0, len(items), OPERATIONS_MAX):
                 some = items[start : start + OPERATIONS_MAX]
-                await self._client.transact(partial(self._add, items=some), actor=_ACTOR)
+                write = partial(self._add, items=some, salt=new_salt())
+                await self._client.transact(write, actor=_ACTOR)
 
         await await_session_mutation(add())
 
     async def pop_item(self) -> TResponseInputItem | None:
         """Removes and returns the last item; None if there is none."""
-        pop = self._client.transact(self._pop, actor=_ACTOR, reason="item popped")
-        last = await await_session_mutation(pop)
-        return (await self._loaded([last]))[0] if last else None
+        return await await_session_mutation(self._delete(self._pop, "item popped"))
 
     async def clear_session(self) -> None:
         """Removes all items in one commit."""
-        removal = self._client.remove_agent(self._agent_id, actor=_ACTOR, reason="session cleared")
-        with contextlib.suppress(AgentNotFoundError):
-            await await_session_mutation(removal)
+        removal = delete_agent(
+            self._client,
+            self._agent_id,
+            erase=self._erase_on_delete,
+            actor=_ACTOR,
+            reason="session cleared",
+        )
+        await await_session_mutation(arun(removal))
 
     # Without these two, OpenAIResponsesCompactionSession clears the session before it adds to it.
 
@@ -118,8 +141,8 @@ class StatehouseSession:
         items = await self._loaded(last)
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
-            replace = partial(self._replace, keys=[row.key for row in last[start:]], items=output)
-            return await self._client.transact(replace, actor=_ACTOR, reason="session compacted")
+            replace = partial(self._replace, rows=last[start:], items=output, salt=new_salt())
+            return await self._delete(replace, "session compacted")
 
         return _Snapshot(items, len(rows) <= limit, replace_suffix)
 
@@ -130,28 +153,63 @@ class StatehouseSession:
     async def _loaded(self, rows: list[StateResult]) -> list[Any]:
         return await load_large(self._client, self._agent_id, _PARTS, rows)
 
-    async def _add(self, tx: AsyncTransaction, items: list[TResponseInputItem]) -> None:
-        place = self._agent_id, _PARTS
-        for stored in await store_large(self._client, tx, *place, items, _ACTOR):
-            tx.append(self._agent_id, _ITEMS, stored)
+    async def _add(
+        self, tx: AsyncTransaction, items: list[TResponseInputItem], salt: bytes
+    ) -> None:
+        stored = await store_large(self._client, tx, self._agent_id, _PARTS, items, _ACTOR, salt)
+        await append_all(self._client, tx, self._agent_id, _ITEMS, stored)
+
+    async def _delete(
+        self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
+    ) -> Result:
+        """Commits a transaction that deletes items, then runs the erasures that it scheduled."""
+        result = await self._client.transact(change, actor=_ACTOR, reason=reason)
+        if self._erase_on_delete:
+            await arun(finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason))
+        return result
 
     async def _replace(
-        self, tx: AsyncTransaction, keys: list[str], items: list[TResponseInputItem]
+        self,
+        tx: AsyncTransaction,
+        rows: list[StateResult],
+        items: list[TResponseInputItem],
+        salt: bytes,
     ) -> bool:
-        """Replaces the items with these keys; False: they are no longer the last ones."""
-        last = await tx.list_keys(self._agent_id, prefix=_ITEMS, limit=len(keys), reverse=True)
-        if not keys or last[::-1] != keys:
+        """Replaces the items of these rows; False: they are no longer the last ones."""
+        last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
+        if not rows or _versions(last[::-1]) != _versions(rows):
             tx.abort()
             return False
-        for key in keys:
-            tx.delete(self._agent_id, key)
-        await self._add(tx, items)
+        await self._delete_last(tx, rows)
+        await self._add(tx, items, salt)
         return True
 
-    async def _pop(self, tx: AsyncTransaction) -> StateResult | None:
+    async def _pop(self, tx: AsyncTransaction) -> Any:
         last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=1, reverse=True)
         if not last:
             tx.abort()
             return None
-        tx.delete(self._agent_id, last[0].key)
-        return last[0]
+        (item,) = await self._loaded(last)
+        await self._delete_last(tx, last)
+        return item
+
+    async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
+        """Deletes the last items of the session."""
+        for row in rows:
+            tx.delete(self._agent_id, row.key)
+        if not self._erase_on_delete:
+            return
+        parts = _parts_of(rows)
+        if parts:
+            # Earlier releases let equal items share their parts.
+            parts -= _parts_of(await tx.scan_prefix(self._agent_id, _ITEMS))
+        keys = [row.key for row in rows]
+        schedule_erasure(tx, self._agent_id, keys=keys, prefixes=sorted(parts))
+
+
+def _parts_of(rows: list[StateResult]) -> set[str]:
+    return {parts_prefix(_PARTS, row) for row in rows if is_large(row)}
+
+
+def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
+    return [(row.key, row.commit_ts) for row in rows]

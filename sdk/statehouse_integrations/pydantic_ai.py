@@ -6,14 +6,17 @@ its own, so a history is read by one scan for each branch that led to it. The ke
     record/<conversation>      what a conversation has besides its messages
     entry/<id>                 where an entry lies: its line and its place there
     line/<first id>/<place>    the entry
-    part/<hash>/<number>       parts of a large entry, which names them: [hash, count]
+    part/<name>/<number>       parts of a large entry, which names them: [name, count]
+    deleted/<conversation>/<n> a deleted conversation whose messages are not erased yet
 """
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -26,33 +29,61 @@ from pydantic_ai.conversation_store import (
     ConversationStore,
 )
 
-from statehouse_integrations.batching import load_large, store_large
-from statehouse_integrations.clients import verifying
+from statehouse import Get, Scan
+from statehouse_integrations.batching import (
+    OPERATIONS_MAX,
+    is_large,
+    load_large,
+    new_salt,
+    parts_prefix,
+    store_large,
+)
+from statehouse_integrations.clients import arun, verifying
+from statehouse_integrations.deletion import delete_job, erase_values
+from statehouse_integrations.errors import LostValueError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 
 _ACTOR: Final = "pydantic-ai"
 _PARTS: Final = "part/"
+_DELETED: Final = "deleted/"
+_DELETION: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
 _ENTRIES_AT_ONCE: Final = 500
 """Each takes two of the 1,024 operations of a transaction."""
 _RECORD: Final = TypeAdapter(ConversationRecord)
 _ENTRY: Final = TypeAdapter(ConversationEntry)
 
 
+class _LostEntryError(LostValueError, LookupError):
+    """Pydantic AI expects a LookupError, and reads again if the conversation changed meanwhile."""
+
+
 class StatehouseConversationStore(ConversationStore):
     """A `ConversationStore`; the client stays yours.
 
-    Deleted conversations leave their messages to those that share them. To forget a person's, give
-    each person a store with an `agent_id` of its own, and erase or remove that agent. Besides the
-    errors that Pydantic AI knows, every method raises the client's.
+    Besides the errors that Pydantic AI knows, every method raises the client's, and
+    `LostValueError` for a history of which a message was erased.
+
+    Args:
+        client: The client to use.
+        agent_id: The agent that holds all conversations of the store.
+        erase_on_delete: Whether deleting a conversation erases its record from history, and the
+            messages that no other conversation shares. Otherwise all its messages stay.
     """
 
-    def __init__(self, client: AsyncStatehouse, agent_id: str = "pydantic-ai") -> None:
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        agent_id: str = "pydantic-ai",
+        *,
+        erase_on_delete: bool = False,
+    ) -> None:
         self._client = verifying(client)
         self._agent_id = agent_id
+        self._erase_on_delete = erase_on_delete
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """What is kept of a conversation besides its messages, or None."""
@@ -81,6 +112,7 @@ class StatehouseConversationStore(ConversationStore):
         Of more than 500 entries, the first are committed before: until then, nothing leads to them.
         """
         about: dict[str, Any] = {"record": record, "expected_revision": expected_revision}
+        about["salt"] = new_salt()
         while len(new_entries) > _ENTRIES_AT_ONCE:
             first, new_entries = new_entries[:_ENTRIES_AT_ONCE], new_entries[_ENTRIES_AT_ONCE:]
             await self._client.transact(
@@ -111,14 +143,72 @@ class StatehouseConversationStore(ConversationStore):
 
         return await self._client.transact(write, actor=_ACTOR)
 
+    async def delete(self, conversation_id: str, *, scope: str | None = None) -> None:
+        """Deletes a conversation; also finishes the erasures of deletes that were interrupted."""
+        await super().delete(conversation_id, scope=scope)
+        if self._erase_on_delete:
+            await self._finish_erasures()
+
     async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
-        """Deletes a record; its entries stay. Raises ConversationConflict."""
+        """Deletes a record. Raises ConversationConflict."""
 
         async def delete(tx: AsyncTransaction) -> None:
-            await self._stored(tx, conversation_id, expected_revision)
+            stored: Any = await self._stored(tx, conversation_id, expected_revision)
             tx.delete(self._agent_id, _record_key(conversation_id))
+            if self._erase_on_delete:
+                job = {"conversation_id": conversation_id, "lines": await self._lines([stored])}
+                tx.write(self._agent_id, _jobs_prefix(conversation_id) + token_hex(16), job)
 
-        await self._client.transact(delete, actor=_ACTOR, reason="conversation deleted")
+        await self._client.transact(delete, **_DELETION)
+        if self._erase_on_delete:
+            await self._finish_erasures()
+
+    async def _finish_erasures(self) -> None:
+        """Erases what deleted conversations held and no remaining one shares.
+
+        The remaining ones are read after the delete is committed. From then on nothing can fork
+        the deleted conversation, so a message that is unused now stays unused.
+        """
+        jobs: list[Any] = await self._client.scan_prefix(self._agent_id, _DELETED)
+        used = await self._lines(await self.read_records()) if jobs else {}
+        for job in jobs:
+            keys, prefixes = [_record_key(job.value["conversation_id"])], []
+            parts: list[str] = []
+            for line, last in job.value["lines"].items():
+                after = _line_key(line, used[line]) if line in used else ""
+                rows = await self._client.scan_prefix(self._agent_id, _line_key(line), after=after)
+                if line in used:
+                    rows = [row for row in rows if row.key <= _line_key(line, last)]
+                    keys += [row.key for row in rows]
+                else:
+                    prefixes.append(_line_key(line))
+                parts += [parts_prefix(_PARTS, row) for row in rows if is_large(row)]
+            erase = partial(erase_values, self._client, self._agent_id, before=job.commit_ts)
+            # Parts go first: only their entries name them.
+            await arun(erase(prefixes=parts, **_DELETION))
+            await arun(erase(keys=keys, prefixes=prefixes, **_DELETION))
+            await arun(delete_job(self._client, self._agent_id, job, **_DELETION))
+
+    async def _lines(self, records: Iterable[ConversationRecord]) -> dict[str, int]:
+        """The last place that the histories and branches of these records use in each line."""
+        lines: dict[str, int] = {}
+        tips = [tip for record in records for tip in (record.head_id, *record.branches) if tip]
+        while tips:
+            batch, tips = tips[:OPERATIONS_MAX], tips[OPERATIONS_MAX:]
+            places = list(map(_place, await self._existing(map(_entry_key, batch))))
+            new_lines = {line for line, _ in places} - lines.keys()
+            for line, place in places:
+                lines[line] = max(place, lines.get(line, 0))
+            for row in await self._existing(_line_key(line, 0) for line in new_lines):
+                # A history cannot be read past a lost entry, so it uses nothing before it.
+                with suppress(LostValueError):
+                    (first,) = await load_large(self._client, self._agent_id, _PARTS, [row])
+                    tips += [first["parent_id"]] if first["parent_id"] else []
+        return lines
+
+    async def _existing(self, keys: Iterable[str]) -> list[StateResult]:
+        rows = await self._client.get_many(self._agent_id, list(keys))
+        return [row for row in rows.values() if row.exists]
 
     async def read_entry(self, entry_id: str) -> ConversationEntry:
         """The entry. Raises LookupError."""
@@ -132,7 +222,7 @@ class StatehouseConversationStore(ConversationStore):
         while head_id is not None and (limit is None or len(newest_first) < limit):
             row = await self._client.get_state(self._agent_id, _entry_key(head_id))
             if not row.exists:
-                raise LookupError(f"no entry {head_id!r} in agent {self._agent_id!r}")
+                raise _LostEntryError(f"no entry {head_id!r} in agent {self._agent_id!r}")
             line, place = _place(row)
             rows = await self._client.scan_prefix(
                 self._agent_id,
@@ -142,8 +232,16 @@ class StatehouseConversationStore(ConversationStore):
                 after=_line_key(line, place + 1),
             )
             stored = await load_large(self._client, self._agent_id, _PARTS, rows)
-            newest_first += [_decoded(_ENTRY, entry) for entry in stored]
-            head_id = newest_first[-1].parent_id
+            entries = [_decoded(_ENTRY, entry) for entry in stored]
+            # A scan skips what was erased, so each entry must be the parent of the one after it.
+            expected = [head_id, *(entry.parent_id for entry in entries[:-1])]
+            if [entry.id for entry in entries] != expected:
+                raise _LostEntryError(
+                    f"a message at or before entry {head_id!r} of agent {self._agent_id!r} was"
+                    " erased; load only later messages with limit=, or delete the conversation"
+                )
+            newest_first += entries
+            head_id = entries[-1].parent_id
         return newest_first[::-1]
 
     async def _stored(
@@ -162,12 +260,13 @@ class StatehouseConversationStore(ConversationStore):
         record: ConversationRecord,
         entries: Sequence[ConversationEntry],
         expected_revision: str | None,
+        salt: bytes,
         is_whole: bool = True,
     ) -> None:
         conversation_id = record.conversation_id
         stored = await self._stored(tx, conversation_id, expected_revision)
         encoded = [_encoded(_ENTRY, entry) for entry in entries]
-        large = self._agent_id, _PARTS, encoded, _ACTOR
+        large = self._agent_id, _PARTS, encoded, _ACTOR, salt
         before, line, place = None, "", 0
         for entry, value in zip(entries, await store_large(self._client, tx, *large), strict=True):
             if before is not None and entry.parent_id == before:
@@ -180,9 +279,9 @@ class StatehouseConversationStore(ConversationStore):
         if not is_whole:
             return
         if record.head_id is not None and record.head_id != before:
-            head = await tx.get(self._agent_id, _entry_key(record.head_id))
-            if not head.exists:
-                raise ConversationConflict(conversation_id)
+            await self._find(tx, record.head_id, conversation_id)
+            if stored is None and record.forked_from is not None and before is None:
+                await self._require_source(tx, record.forked_from, conversation_id)
         if stored:
             record = replace(record, title=stored.title, metadata=stored.metadata)
         tx.write(self._agent_id, _record_key(conversation_id), _encoded(_RECORD, record))
@@ -193,12 +292,29 @@ class StatehouseConversationStore(ConversationStore):
         """The place behind the parent, or the first of a new line if that one is taken."""
         if entry.parent_id is None:
             return entry.id, 0
-        parent = await tx.get(self._agent_id, _entry_key(entry.parent_id))
-        if not parent.exists:
+        line, place = await self._find(tx, entry.parent_id, conversation_id)
+        following = await tx.get(self._agent_id, _line_key(line, place + 1))
+        return (entry.id, 0) if following.exists else (line, place + 1)
+
+    async def _find(
+        self, tx: AsyncTransaction, entry_id: str, conversation_id: str
+    ) -> tuple[str, int]:
+        """The line and place of a stored entry. Raises ConversationConflict if it is gone."""
+        row = await tx.get(self._agent_id, _entry_key(entry_id))
+        if not row.exists or not await tx.get(self._agent_id, _line_key(*_place(row))):
             raise ConversationConflict(conversation_id)
-        line, place = _place(parent)
-        behind = await tx.get(self._agent_id, _line_key(line, place + 1))
-        return (entry.id, 0) if behind.exists else (line, place + 1)
+        return _place(row)
+
+    async def _require_source(
+        self, tx: AsyncTransaction, source_id: str, conversation_id: str
+    ) -> None:
+        """Rejects a fork of a conversation whose messages may be about to be erased."""
+        source, jobs = await tx.read(
+            Get(self._agent_id, _record_key(source_id)),
+            Scan(self._agent_id, _jobs_prefix(source_id), limit=1),
+        )
+        if jobs or not source.exists:
+            raise ConversationConflict(conversation_id)
 
 
 def _encoded(adapter: TypeAdapter[Any], item: Any) -> Any:
@@ -219,6 +335,10 @@ def _place(row: StateResult) -> tuple[str, int]:
 
 def _record_key(conversation_id: str) -> str:
     return f"record/{quote(conversation_id, safe='')}"
+
+
+def _jobs_prefix(conversation_id: str) -> str:
+    return f"{_DELETED}{quote(conversation_id, safe='')}/"
 
 
 def _entry_key(entry_id: str) -> str:

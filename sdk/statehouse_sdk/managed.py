@@ -42,6 +42,9 @@ class ManagedKeys:
     allowed: frozenset[Operation] = frozenset()
 
 
+_WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"restore", "load"})
+_UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+
 MANAGED_KEYS: Final = (
     # A checkpoint's values are read as of the commit that wrote its record.
     ManagedKeys(
@@ -50,6 +53,50 @@ MANAGED_KEYS: Final = (
         alternative=(
             "to go back or to copy, fork the thread at that point or invoke the graph with an"
             " earlier checkpoint_id; to change its state, use graph.update_state()"
+        ),
+    ),
+    # A conversation is valid at every commit, but not as a mix of two.
+    ManagedKeys(
+        owner="a session of the OpenAI Agents SDK",
+        agents=r"openai-agents/.*",
+        keys=r"(item|part)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the session's pop_item and add_items",
+    ),
+    ManagedKeys(
+        owner="a session of Google ADK",
+        agents=r"google-adk/[^/]*/[^/]*/[^/]*",
+        keys=r"session|(digest|event|part|state|stored)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or append an event with a state_delta",
+    ),
+    ManagedKeys(
+        owner="a session of the Claude Agent SDK",
+        agents=r"claude/[^/]*/[^/]*",
+        keys=r"summary|(entry|part|subpath|uuid)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the SDK's fork_session",
+    ),
+    # Its agent may have any name. A save that adds messages writes to a line.
+    ManagedKeys(
+        owner="a conversation of Pydantic AI",
+        keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the store's branch and fork",
+    ),
+    # The names of all entries are derived from it.
+    ManagedKeys(
+        owner="a LangChain cache or store",
+        keys=r"\.statehouse/secret",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or copy values with mget and mset",
+    ),
+    # It erases what is older than its own commit, so a copy would erase newer values.
+    ManagedKeys(
+        owner="a delete that erases",
+        keys=r"(pending-erasure|deleted/[^/]*)/[0-9a-f]{32}",
+        alternative=(
+            "use a point before or after that delete; if it was interrupted, repeat it first"
         ),
     ),
 )

@@ -94,3 +94,19 @@ def test_any_number_of_files_can_be_deleted(statehouse):
     tool.call({"command": "create", "path": "/memories/c", "file_text": ""})
     tool.clear_all_memory()
     assert statehouse.list_keys("memory") == ["/memories-of-old/0"]
+
+
+def test_files_of_an_earlier_release_stay_usable_and_are_erased_across_a_rename(statehouse):
+    statehouse.put("memory", "/memories/old.md", "diabetes")
+    statehouse.put("memory", "/memories/kept.md", "tea")
+    tool = StatehouseMemoryTool(statehouse, erase_on_delete=True)
+    tool.call({"command": "rename", "old_path": "/memories/old.md", "new_path": "/memories/ada.md"})
+    tool.call({"command": "create", "path": "/memories/old.md", "file_text": "water"})
+    assert "diabetes" in tool.call({"command": "view", "path": "/memories/ada.md"})
+    tool.call({"command": "delete", "path": "/memories/ada.md"})
+    stored = str([event.to_dict() for event in statehouse.replay(with_reads=True)])
+    assert [word for word in ("diabetes", "ada.md") if word in stored] == []
+    assert "water" in tool.call({"command": "view", "path": "/memories/old.md"})
+    assert "tea" in tool.call({"command": "view", "path": "/memories/kept.md"})
+    tool.clear_all_memory()
+    assert "'tea'" not in str([event.to_dict() for event in statehouse.replay()])

@@ -1,6 +1,8 @@
 """Runs the Claude Agent SDK's own suite on our session store, and what it leaves out."""
 
 import asyncio
+import json
+from hashlib import sha256
 from uuid import uuid4
 
 import pytest
@@ -10,7 +12,7 @@ from statehouse_integrations import batching, claude
 from statehouse_integrations.batching import store_large
 from statehouse_integrations.claude import StatehouseSessionStore
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, InvalidRequestError
 
 CONTRACTS = 14
 SUITE = "its contracts for session stores"
@@ -154,5 +156,30 @@ def test_a_transcript_that_is_deleted_while_it_grows_can_be_loaded(statehouse, m
         for _ in range(5):
             await asyncio.gather(store.append(key, large), store.delete(key))
             assert all(entry in large for entry in await store.load(key) or [])
+
+    with_store(check)
+
+
+def test_an_empty_subpath_does_not_delete_the_session(statehouse):
+    async def check(store):
+        await store.append(KEY, [{"type": "user", "uuid": "a"}])
+        with pytest.raises(InvalidRequestError):
+            await store.delete({**KEY, "subpath": ""})
+        assert await store.load(KEY)
+
+    with_store(check)
+
+
+def test_a_batch_that_an_earlier_release_stored_is_recognized(statehouse):
+    batch = [{"type": "user", "uuid": "a"}, {"type": "tag", "tag": "water"}]
+    digest = sha256(json.dumps(["a", 1, batch[1]], sort_keys=True).encode()).hexdigest()
+    for entry, mark in zip(batch, ["a", f"+{digest}"], strict=True):
+        statehouse.append("claude/p/s", "entry//", entry)
+        statehouse.put("claude/p/s", f"uuid//{mark}", None)
+
+    async def check(store):
+        key = {"project_key": "p", "session_id": "s"}
+        await store.append(key, batch)
+        assert await store.load(key) == batch
 
     with_store(check)

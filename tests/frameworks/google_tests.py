@@ -4,12 +4,14 @@ import asyncio
 import random
 
 import pytest
+from google.adk.errors import StaleSessionError
 from google.adk.errors.already_exists_error import AlreadyExistsError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
 from google.adk.events.event import Event
 from google.adk.events.event_actions import EventActions
-from google.adk.sessions import InMemorySessionService
+from google.adk.sessions import InMemorySessionService, Session
 from google.adk.sessions.base_session_service import GetSessionConfig
+from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
 from statehouse_integrations.google_adk import StatehouseSessionService
 
@@ -103,16 +105,118 @@ def test_a_service_is_as_in_memory(statehouse, seed, on_page):
     on_page("google-adk", "random steps as on `InMemorySessionService`", passed=STEPS)
 
 
-def test_programs_that_add_at_once_lose_nothing(statehouse):
+NAMES = {"app_name": "shop", "user_id": "ada", "session_id": "s"}
+
+
+def with_service(check):
+    async def run():
+        async with AsyncStatehouse() as client:
+            return await check(StatehouseSessionService(client))
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("deserialized", [False, True])
+def test_a_stale_writer_is_rejected_as_by_sqlite(statehouse, tmp_path, deserialized):
+    async def outcomes(service):
+        await service.create_session(**NAMES, state={"credit": 100})
+        copies = [await service.get_session(**NAMES) for _ in range(2)]
+        results = []
+        for number, writer in enumerate([0, 1, 0, 1, 1, 0]):
+            if number == 4:
+                copies[1] = await service.get_session(**NAMES)
+            if deserialized:
+                copies[writer] = Session.model_validate(copies[writer].model_dump())
+            session = copies[writer]
+            actions = EventActions(state_delta={"credit": session.state["credit"] - 10})
+            event = Event(author="clerk", timestamp=4e9 + number, actions=actions)
+            try:
+                await service.append_event(session, event)
+                results.append((dict(session.state), len(session.events)))
+            except StaleSessionError:
+                results.append(("stale", len(session.events)))
+        return results, (await service.get_session(**NAMES)).state
+
+    expected = asyncio.run(outcomes(SqliteSessionService(str(tmp_path / "adk.db"))))
+    assert expected[1] == {"credit": 70}
+    assert with_service(outcomes) == expected
+
+
+def test_a_session_is_stale_after_a_restore_or_after_its_id_was_reused(statehouse):
+    async def check(service):
+        session = await service.create_session(**NAMES)
+        created = statehouse.as_of(None).commit_ts
+        await service.append_event(session, Event(author="user"))
+        statehouse.restore("google-adk/shop/ada/s", created)
+        with pytest.raises(StaleSessionError):
+            await service.append_event(session, Event(author="user"))
+        session = await service.get_session(**NAMES)
+        await service.delete_session(**NAMES)
+        await service.create_session(**NAMES)
+        with pytest.raises(StaleSessionError):
+            await service.append_event(session, Event(author="user"))
+
+    with_service(check)
+
+
+def test_an_append_whose_response_was_lost_can_be_repeated(statehouse):
+    async def check(service):
+        session, event = await service.create_session(**NAMES), Event(author="user")
+        await service.append_event(session.model_copy(deep=True), event)
+        await service.append_event(session, event)
+        await service.append_event(session, Event(author="user"))
+        assert (await service.get_session(**NAMES)).events == session.events
+        assert len(session.events) == 2
+
+    with_service(check)
+
+
+def test_a_new_session_does_not_adopt_the_events_of_a_partly_erased_one(statehouse):
+    async def check(service):
+        await service.append_event(await service.create_session(**NAMES), Event(author="user"))
+        statehouse.erase("google-adk/shop/ada/s", key="session", wait_s=0)
+        assert await service.get_session(**NAMES) is None
+        with pytest.raises(AlreadyExistsError, match="partly erased"):
+            await service.create_session(**NAMES)
+        await service.delete_session(**NAMES)
+        assert (await service.create_session(**NAMES)).events == []
+
+    with_service(check)
+
+
+def test_no_id_deletes_another_session_or_shared_state(statehouse):
+    async def check(service):
+        session = await service.create_session(**NAMES, state={"user:a": 1, "app:b": 2})
+        for user_id, session_id in [
+            ("ada", ""),
+            ("", ""),
+            ("ada/s", ""),
+            ("", "ada"),
+            ("ada", "."),
+        ]:
+            await service.delete_session(app_name="shop", user_id=user_id, session_id=session_id)
+        assert await service.get_session(**NAMES) == session
+
+    with_service(check)
+
+
+def test_of_concurrent_writers_one_wins_unless_they_share_the_object(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             service, names = StatehouseSessionService(client), {"app_name": "a", "user_id": "u"}
             await service.create_session(**names, session_id="s")
             copies = [await service.get_session(**names, session_id="s") for _ in range(6)]
-            events = [Event(author="user", invocation_id=str(number)) for number in range(6)]
-            await asyncio.gather(*map(service.append_event, copies, events))
+            appends = [
+                StatehouseSessionService(client).append_event(copy, Event(author="user"))
+                for copy in copies
+            ]
+            results = await asyncio.gather(*appends, return_exceptions=True)
+            assert sum(isinstance(result, StaleSessionError) for result in results) == 5
             session = await service.get_session(**names, session_id="s")
-            assert {one.id for one in session.events} == {one.id for one in events}
+            await asyncio.gather(
+                *(service.append_event(session, Event(author="user")) for _ in range(3))
+            )
+            assert len((await service.get_session(**names, session_id="s")).events) == 4
             await service.delete_session(**names, session_id="s")
             with pytest.raises(SessionNotFoundError):
                 await service.append_event(session, Event(author="user"))

@@ -2,11 +2,14 @@
 
 import asyncio
 import os
+import re
+from hashlib import sha256
 from importlib.metadata import version
 
 import pytest
 from langchain_core.caches import InMemoryCache
 from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.load import dumps
 from langchain_core.messages import AIMessage
 from langchain_core.outputs import ChatGeneration, Generation
 from langchain_core.stores import InMemoryByteStore
@@ -16,9 +19,10 @@ from langchain_tests.integration_tests import (
     BaseStoreSyncTests,
     SyncCacheTestSuite,
 )
+from statehouse_integrations.key_names import ENTRIES, SECRET
 from statehouse_integrations.langchain import StatehouseByteStore, StatehouseCache
 
-from statehouse import TooLargeError
+from statehouse import ManagedKeyError, TooLargeError
 
 MIB = 1 << 20
 
@@ -105,7 +109,7 @@ def test_an_answer_that_langchain_cannot_read_is_asked_again(statehouse):
 
 def test_many_pairs_and_large_ones_are_kept(statehouse):
     pairs = [(f"document/{number}", b"x") for number in range(1500)]
-    pairs += [(f"large/{number}", os.urandom(MIB - 10)) for number in range(4)]
+    pairs += [(f"large/{number}", os.urandom(MIB - 50)) for number in range(4)]
 
     async def run():
         async with StatehouseByteStore() as store:
@@ -118,3 +122,81 @@ def test_many_pairs_and_large_ones_are_kept(statehouse):
                 await store.amset([("larger", b"x" * 2 * MIB)])
 
     asyncio.run(run())
+
+
+def key_names(client, agent_id):
+    events = client.replay(agent_id, with_reads=True)
+    return set(re.findall(r"[0-9a-f]{64}", str([event.to_dict() for event in events])))
+
+
+def old_key(prompt, llm_string):
+    model = sha256(llm_string.encode()).hexdigest()
+    return f"{model[:16]}/{sha256((model + prompt).encode()).hexdigest()}"
+
+
+def test_an_erased_cache_does_not_confirm_a_guess(statehouse):
+    with StatehouseCache(erase_on_delete=True) as cache, StatehouseCache() as elsewhere:
+        cache.update("555-0199", "model", [Generation(text="Dear Ada")])
+        assert elsewhere.lookup("555-0199", "model") == [Generation(text="Dear Ada")]
+        (before,) = statehouse.list_keys("langchain/cache", prefix=ENTRIES)
+        cache.clear()
+        events = list(statehouse.replay("langchain/cache"))
+        assert [op.value for event in events for op in event.operations if op.value] == []
+        assert old_key("555-0199", "model")[-64:] not in key_names(statehouse, "langchain/cache")
+        # Asking again does not lead to the same name either.
+        assert elsewhere.lookup("555-0199", "model") is None
+        elsewhere.update("555-0199", "model", [Generation(text="Dear customer")])
+        assert cache.lookup("555-0199", "model") == [Generation(text="Dear customer")]
+        assert before not in statehouse.list_keys("langchain/cache")
+
+
+def test_answers_of_an_earlier_release_are_served(statehouse):
+    statehouse.put("langchain/cache", old_key("prompt", "model"), [dumps(Generation(text="old"))])
+    with StatehouseCache() as cache:
+        assert cache.lookup("prompt", "model") == [Generation(text="old")]
+        cache.update("prompt", "model", [Generation(text="new")])
+        assert cache.lookup("prompt", "model") == [Generation(text="new")]
+
+
+@pytest.mark.parametrize("erase", [False, True])
+def test_values_of_an_earlier_release_stay_usable(statehouse, erase):
+    for key in "abc":
+        statehouse.put("langchain/store", key, b"old")
+    with StatehouseByteStore(erase_on_delete=erase) as store:
+        store.mset([("a", b"new"), ("b", b"new")])
+        assert store.mget(["a", "c"]) == [b"new", b"old"]
+        assert list(store.yield_keys()) == ["a", "b", "c"]
+        store.mdelete(["b", "c"])
+        assert store.mget(["a", "b", "c"]) == [b"new", None, None]
+    versions = statehouse.history("langchain/store", "b")
+    assert any(version.value for version in versions) != erase
+
+
+def test_no_key_of_the_store_reaches_its_secret(statehouse):
+    with StatehouseByteStore(erase_on_delete=True) as store:
+        store.mset([("a", b"1")])
+        assert store.mget([SECRET]) == [None]
+        store.mset([(SECRET, b"2")])
+        store.mdelete([SECRET])
+        assert store.mget(["a"]) == [b"1"]
+        with pytest.raises(ManagedKeyError):
+            statehouse.revert(
+                "langchain/store", statehouse.get_state("langchain/store", SECRET).commit_ts
+            )
+
+
+def test_newer_values_survive_an_erasure_of_older_ones(statehouse):
+    with StatehouseByteStore() as store:
+        store.mset([("old", b"1")])
+        store.mset([("new", b"2")])
+        before = statehouse.as_of(None).commit_ts
+        statehouse.erase("langchain/store", everything=True, before=before, wait_s=0)
+        assert (store.mget(["old", "new"]), list(store.yield_keys())) == ([None, b"2"], ["new"])
+        store.mset([("newer", b"3")])
+        assert store.mget(["new", "newer"]) == [b"2", b"3"]
+
+
+async def test_concurrent_first_writes_agree_on_the_secret(statehouse):
+    async with StatehouseByteStore() as store:
+        await asyncio.gather(*(store.amset([(key, b"1")]) for key in "abcd"))
+        assert await store.amget(list("abcd")) == [b"1"] * 4

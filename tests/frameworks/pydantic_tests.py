@@ -7,7 +7,11 @@ from copy import deepcopy
 import pytest
 from pydantic_ai import BinaryContent
 from pydantic_ai.conversation import Conversation
-from pydantic_ai.conversation_store import ConversationConflict, InMemoryConversationStore
+from pydantic_ai.conversation_store import (
+    ConversationConflict,
+    ConversationRecord,
+    InMemoryConversationStore,
+)
 from pydantic_ai.exceptions import UserError
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
 from statehouse_integrations.pydantic_ai import StatehouseConversationStore
@@ -70,7 +74,8 @@ def test_a_store_is_as_in_memory(statehouse, seed, on_page):
     async def run():
         chance = random.Random(seed)
         async with AsyncStatehouse() as client:
-            stores = [InMemoryConversationStore(), StatehouseConversationStore(client)]
+            ours = StatehouseConversationStore(client, erase_on_delete=seed > 0)
+            stores = [InMemoryConversationStore(), ours]
             for number in range(STEPS):
                 kind = chance.choices(KINDS, [40, 15, 15, 15, 5, 5, 5])[0]
                 name, at, messages = (
@@ -128,3 +133,36 @@ def test_a_large_file_is_kept(statehouse):
             assert (await store.load("c")).messages == messages
 
     asyncio.run(run())
+
+
+def stored_questions(statehouse):
+    stored = str([event.to_dict() for event in statehouse.replay()])
+    return [number for number in range(5) if f"question {number}" in stored]
+
+
+@pytest.mark.parametrize(("first", "left"), [("a", [0, 3]), ("b", [0, 1, 2])])
+async def test_erase_on_delete_keeps_exactly_the_shared_messages(statehouse, first, left):
+    async with AsyncStatehouse() as client:
+        store = StatehouseConversationStore(client, erase_on_delete=True)
+        await store.save(Conversation(conversation_id="a", messages=[*turn(0), *turn(1)]))
+        await store.fork("a", at=2, new_conversation_id="b")
+        await step(store, "rewrite", "a", 2, turn(2))
+        await step(store, "turn", "b", 0, turn(3))
+        other = "b" if first == "a" else "a"
+        messages = (await store.load(other)).messages
+        await store.delete(first)
+        assert stored_questions(statehouse) == left
+        assert (await store.load(other)).messages == messages
+        await store.delete(other)
+        assert stored_questions(statehouse) == []
+
+
+async def test_a_fork_that_loses_the_race_with_a_delete_is_rejected(statehouse):
+    async with AsyncStatehouse() as client:
+        store = StatehouseConversationStore(client)
+        await store.save(Conversation(conversation_id="a", messages=turn(0)))
+        head_id = (await store.read_record("a")).head_id
+        await store.delete("a")
+        fork = ConversationRecord(conversation_id="b", head_id=head_id, forked_from="a")
+        with pytest.raises(ConversationConflict):
+            await store.write_record(fork, expected_revision=None)

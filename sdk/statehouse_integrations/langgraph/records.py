@@ -12,8 +12,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from statehouse import StatehouseError
 from statehouse_integrations.batching import batches
+from statehouse_integrations.errors import LostValueError as LostValueError
 from statehouse_integrations.langgraph.pieces import PIECE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -31,10 +31,6 @@ TOGETHER_BYTES_MAX: Final = 1_000_000
 """Of channels, and again of transcripts; what is more is written before the checkpoint."""
 
 Versions = dict[str, int]
-
-
-class LostValueError(StatehouseError):
-    """A checkpoint is there, but a value of it was erased, or trimmed by a rule of retention."""
 
 
 @lru_cache(maxsize=4096)

@@ -83,15 +83,20 @@ def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) ->
     "--import",
     "file",
     type=click.File(encoding="utf-8"),
-    help="Add the graph in this file of the reference server, and end.",
+    help="Add the graph in this file of the reference server; exit with 1 if any is left out.",
 )
-def main(agent_id: str, graph: bool, file: TextIO | None) -> None:
+@click.option(
+    "--erase-on-delete",
+    is_flag=True,
+    help="Erase from history whatever the model deletes; undo cannot bring it back.",
+)
+def main(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool) -> None:
     """Serve the memory of an agent to MCP clients, on stdin and stdout.
 
     STATEHOUSE_URL names the cluster.
     """
     try:
-        _run(agent_id, graph, file)
+        _run(agent_id, graph, file, erase_on_delete)
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("mcp", "typing_extensions"):
             raise
@@ -100,23 +105,30 @@ def main(agent_id: str, graph: bool, file: TextIO | None) -> None:
         raise click.ClickException(str(error)) from None
 
 
-def _run(agent_id: str, graph: bool, file: TextIO | None) -> None:
+def _run(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool) -> None:
     client = AsyncStatehouse()
-    memory = Memory(client, agent_id)
+    memory = Memory(client, agent_id, erase_on_delete=erase_on_delete)
     if not graph and file is None:
         server(client, MEMORY, memory.tools()).run("stdio")
         return
 
-    from statehouse_integrations.mcp_server.graph import Graph
+    from statehouse_integrations.mcp_server.graph import Graph, Imported
 
-    nodes = Graph(client, agent_id)
+    nodes = Graph(client, agent_id, erase_on_delete=erase_on_delete)
     if file is None:
         server(client, GRAPH, [*nodes.tools(), memory.history, memory.undo]).run("stdio")
         return
 
-    async def load(lines: Iterable[str]) -> dict[str, int]:
+    async def load(lines: Iterable[str]) -> Imported:
         async with client:
             return await nodes.load(lines)
 
     new = asyncio.run(load(file))
-    click.echo(f"{new['entities']} entities and {new['relations']} relations are new in {agent_id}")
+    click.echo(
+        f"{new.entities} entities and {new.relations} relations are new in {agent_id};"
+        f" {new.observations} observations were added to existing entities"
+    )
+    for message in new.left_out:
+        click.echo(f"not imported: {message}", err=True)
+    if new.left_out:
+        raise click.ClickException("the import is incomplete; everything else was imported")

@@ -6,9 +6,14 @@ import asyncio
 
 import pytest
 from statehouse_integrations.clients import arun, run
-from statehouse_integrations.deletion import delete_agent, erase_values
+from statehouse_integrations.deletion import (
+    delete_agent,
+    erase_values,
+    finish_erasures,
+    schedule_erasure,
+)
 
-from statehouse import AsyncStatehouse, ConflictError
+from statehouse import AsyncStatehouse, ConflictError, ManagedKeyError
 
 
 def stored_values(client):
@@ -66,6 +71,22 @@ def test_erase_values_skips_unknown_names_and_spares_newer_values(statehouse):
     run(erase_values(statehouse, "store", keys=["?", "a"], prefixes=["?/", "b/"], before=rewritten))
     assert stored_values(statehouse) == ["new"]
     assert statehouse.list_keys("store") == ["a"]
+
+
+def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehouse):
+    statehouse.put("store", "a", "old")
+    with statehouse.begin_transaction() as tx:
+        tx.delete("store", "a")
+        schedule_erasure(tx, "store", keys=["a"])
+    statehouse.put("store", "a", "new")
+    for _ in range(2):
+        run(finish_erasures(statehouse, "store"))
+    assert "old" not in stored_values(statehouse)
+    assert statehouse.list_keys("store") == ["a"]
+    assert statehouse.get("store", "a") == "new"
+    # A copy of the job would erase everything older than the copy.
+    with pytest.raises(ManagedKeyError):
+        statehouse.restore("store", tx.commit_ts)
 
 
 def test_erasure_in_a_transaction_depends_on_its_reads(statehouse):

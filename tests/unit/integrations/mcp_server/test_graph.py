@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 from statehouse_integrations.mcp_server import program
 from statehouse_integrations.mcp_server.graph import Graph
+from statehouse_integrations.mcp_server.memory import Memory
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
 from statehouse.testing import Server
@@ -123,3 +124,109 @@ def test_nothing_of_a_damaged_file_is_imported(with_graph):
         assert await graph.read_graph() == {"entities": [], "relations": []}
 
     with_graph(use)
+
+
+def with_client(use, **options):
+    """Runs `use(graph)` in the namespace of the `statehouse` fixture."""
+
+    async def run():
+        async with AsyncStatehouse() as client:
+            return await use(Graph(client, "memory", **options))
+
+    return asyncio.run(run())
+
+
+def everything_stored(client):
+    """All names, values and metadata in history, and the keys that transactions read."""
+    return str([event.to_dict() for event in client.replay(with_reads=True)])
+
+
+async def create(graph):
+    await graph.create_entities([ADA, LONDON])
+    await graph.create_relations([LIVES])
+
+
+@pytest.mark.parametrize("deleted_before", [False, True])
+def test_erasing_an_entity_leaves_nothing_of_it(statehouse, deleted_before):
+    with_client(create)
+    if deleted_before:
+        with_client(lambda graph: graph.delete_entities(["Ada"]))
+        assert "likes maths" in everything_stored(statehouse)
+    result = with_client(lambda graph: graph.delete_entities(["Ada"]), erase_on_delete=True)
+    assert "erased" in result["message"]
+    stored = everything_stored(statehouse)
+    assert [word for word in ("Ada", "maths", "lives in") if word in stored] == []
+    assert with_client(Graph.read_graph) == {"entities": [LONDON], "relations": []}
+
+
+def test_erasing_an_observation_or_a_relation_keeps_the_rest(statehouse):
+    async def use(graph):
+        await create(graph)
+        await graph.add_observations([{"entityName": "Ada", "contents": ["has diabetes"]}])
+        await graph.delete_observations([{"entityName": "Ada", "observations": ["has diabetes"]}])
+        await graph.delete_relations([LIVES])
+        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": []}
+
+    with_client(use, erase_on_delete=True)
+    stored = everything_stored(statehouse)
+    assert [word for word in ("diabetes", "lives in") if word in stored] == []
+
+
+def test_keys_of_an_earlier_release_stay_usable(statehouse):
+    statehouse.put("memory", "entity/Ada", ADA)
+    statehouse.put("memory", "entity/London / UK", LONDON)
+    statehouse.put("memory", 'relation/["Ada", "lives in", "London / UK"]', LIVES)
+    statehouse.put("memory", "entity/a fact", "not part of the graph")
+
+    async def use(graph):
+        await create(graph)
+        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES]}
+        await graph.delete_entities(["Ada"])
+        assert await graph.read_graph() == {"entities": [LONDON], "relations": []}
+        async with AsyncStatehouse() as client:
+            assert "Ada" not in str(await Memory(client, "memory").history())
+
+    with_client(use, erase_on_delete=True)
+    assert "maths" not in everything_stored(statehouse)
+
+
+def test_an_entity_that_a_merge_brought_twice_has_all_its_observations(statehouse):
+    async def use(graph):
+        await graph.create_entities([LONDON])
+        statehouse.fork("memory", "fork")
+        await graph.create_entities([ADA])
+        async with AsyncStatehouse() as client:
+            await Graph(client, "fork").create_entities([ADA | {"observations": ["likes tea"]}])
+        statehouse.merge("fork", "memory")
+        (ada,) = (await graph.open_nodes(["Ada"]))["entities"]
+        assert sorted(ada["observations"]) == ["likes maths", "likes tea"]
+        await graph.delete_observations([{"entityName": "Ada", "observations": ["likes tea"]}])
+        assert (await graph.open_nodes(["Ada"]))["entities"] == [ADA]
+
+    with_client(use)
+
+
+def run_import(tmp_path, *entities):
+    file = tmp_path / "memory.jsonl"
+    file.write_text("\n".join(json.dumps({"type": "entity", **entity}) for entity in entities))
+    return CliRunner().invoke(program.main, ["--import", str(file)])
+
+
+def test_import_keeps_the_observations_and_fields_of_every_line(statehouse, tmp_path):
+    with_client(lambda graph: graph.create_entities([ADA]))
+    lines = [ADA | {"observations": [text], "createdAt": "1815"} for text in ("tea", "peanuts")]
+    for _ in range(2):
+        assert run_import(tmp_path, *lines).exit_code == 0
+    expected = ADA | {"observations": ["likes maths", "tea", "peanuts"], "createdAt": "1815"}
+    assert with_client(Graph.read_graph)["entities"] == [expected]
+
+
+def test_import_names_what_it_left_out_and_fails(statehouse, tmp_path):
+    other_type = ADA | {"entityType": "language", "observations": ["compiled"]}
+    too_large = ADA | {"name": "Bob", "observations": ["x" * 1_100_000]}
+    result = run_import(tmp_path, ADA, other_type, too_large, LONDON)
+    assert result.exit_code == 1
+    assert "line 2, 'Ada': entityType 'language'" in result.stderr
+    assert "line 3, 'Bob'" in result.stderr
+    ada = ADA | {"observations": ["likes maths", "compiled"]}
+    assert with_client(Graph.read_graph)["entities"] == [ada, LONDON]

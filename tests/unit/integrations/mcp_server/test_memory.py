@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from statehouse_integrations.mcp_server import program
 from statehouse_integrations.mcp_server.memory import Memory, point
 
-from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
+from statehouse import AsyncStatehouse, InvalidRequestError, ManagedKeyError, NotFoundError
 from statehouse.testing import Server
 
 
@@ -81,8 +81,7 @@ def test_what_is_erased_is_gone_from_history_too(with_memory):
         assert await memory.recall() == []
         past = await memory.recall(at=seen["change"]), await memory.history("user/phone")
         assert "555-0199" not in str(past)
-        newest = (await memory.history())[0]
-        assert newest["facts"][0]["mark"]["key"] == "user/phone"
+        assert "user/phone" not in str(await memory.history())
 
         again = await memory.remember("user/phone", "555-0100")
         await memory.undo(again["change"])
@@ -110,6 +109,120 @@ def test_a_change_that_others_build_on_is_not_undone(with_memory):
         assert [fact["value"] for fact in await memory.recall()] == ["shade"]
 
     with_memory(use)
+
+
+def with_client(use, **options):
+    """Runs `use(memory)` in the namespace of the `statehouse` fixture."""
+
+    async def run():
+        async with AsyncStatehouse() as client:
+            await use(Memory(client, "memory", **options))
+
+    asyncio.run(run())
+
+
+def everything_stored(client):
+    """All names, values and metadata in history, and the keys that transactions read."""
+    return str([event.to_dict() for event in client.replay(with_reads=True)])
+
+
+@pytest.mark.parametrize("by_flag", [False, True])
+def test_erasing_a_fact_leaves_neither_its_key_nor_any_reason(statehouse, by_flag):
+    async def use(memory):
+        await memory.remember("kept", "tea", "a reason that stays")
+        await memory.remember("ada/illness", "first", "Ada said so")
+        await memory.forget("ada/illness", reason="Ada recovered")
+        await memory.remember("ada/illness", "second", "Ada said so again")
+        assert [change["reason"] for change in await memory.history("ada/illness")] == [
+            "Ada said so again",
+            "Ada recovered",
+            "Ada said so",
+        ]
+
+    async def erase(memory):
+        erased = await memory.forget("ada/illness", erase=not by_flag, reason="Ada asked")
+        with pytest.raises(ManagedKeyError):
+            await memory.undo(erased["change"])
+        with pytest.raises(NotFoundError):
+            await memory.forget("ada/unknown", erase=True)
+
+    with_client(use)
+    with_client(erase, erase_on_delete=by_flag)
+    stored = everything_stored(statehouse)
+    assert [word for word in ("ada/", "Ada", "first", "second") if word in stored] == []
+    assert "a reason that stays" in stored
+
+
+def test_history_names_the_facts_that_changed(statehouse):
+    async def use(memory):
+        await memory.remember("goal", "water", "thirsty")
+        await memory.forget("goal", reason="found")
+        assert [(change["reason"], change["facts"]) for change in await memory.history()] == [
+            ("found", [{"key": "goal", "deleted": True}]),
+            ("thirsty", [{"key": "goal", "deleted": False}]),
+        ]
+
+    with_client(use)
+
+
+def test_undo_does_not_replace_a_fact_that_was_remembered_again(statehouse):
+    async def use(memory):
+        await memory.remember("goal", "water")
+        deleted = await memory.forget("goal")
+        await memory.remember("goal", "shade")
+        with pytest.raises(InvalidRequestError, match="goal changed since"):
+            await memory.undo(deleted["change"])
+
+    with_client(use)
+
+
+def test_facts_under_plain_keys_stay_usable(statehouse):
+    statehouse.put("memory", "user/name", "Ada", reason="she said so")
+    statehouse.put("memory", "user/city", "London")
+
+    async def use(memory):
+        moved = await memory.remember("user/name", "Ada Lovelace")
+        deleted = await memory.forget("user/city", reason="moved")
+        assert [fact["value"] for fact in await memory.recall()] == ["Ada Lovelace"]
+        changes = await memory.history("user/name")
+        assert [change["value"] for change in changes] == ["Ada Lovelace", "Ada"]
+        assert (await memory.history("user/city"))[0]["reason"] == "moved"
+        for change in (moved, deleted):
+            await memory.undo(change["change"])
+        assert {fact["value"] for fact in await memory.recall()} == {"Ada", "London"}
+        assert "its key" in (await memory.forget("user/name", erase=True))["outcome"]
+
+    with_client(use)
+    assert "Ada" not in everything_stored(statehouse)
+
+
+def test_a_key_from_the_model_cannot_reach_another_integration(statehouse):
+    key, file = f"/memories/{'0' * 32}", {"path": "/memories/a.md", "text": "water"}
+    statehouse.put("memory", key, file)
+
+    async def use(memory):
+        with pytest.raises(NotFoundError):
+            await memory.forget(key, erase=True)
+        await memory.remember(key, "sand")
+        await memory.forget(key, erase=True)
+
+    with_client(use)
+    assert statehouse.get("memory", key) == file
+
+
+def test_a_fact_that_a_merge_brought_twice_reads_as_its_last_write(statehouse):
+    async def use(memory):
+        await memory.remember("other", 1)
+        statehouse.fork("memory", "fork")
+        await memory.remember("goal", "water")
+        async with AsyncStatehouse() as client:
+            await Memory(client, "fork").remember("goal", "shade")
+        statehouse.merge("fork", "memory")
+        assert [fact["value"] for fact in await memory.recall("goal")] == ["shade"]
+        await memory.forget("goal")
+        assert await memory.recall("goal") == []
+
+    with_client(use)
 
 
 def test_a_point_is_a_change_a_time_or_a_label():
