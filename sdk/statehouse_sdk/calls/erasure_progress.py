@@ -73,9 +73,11 @@ async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> 
 
 
 async def _is_clear(session: Session, member: Member, commit_ts: int) -> bool:
-    try:
-        status = await cluster.status(session, member.client_address)
-    except StatehouseError:
-        return False
-    # Seen from this client, the address may lead to another node, even one of another cluster.
-    return status.node_uuid == member.node_uuid and status.erased_through >= commit_ts
+    # Seen from this client, the member's address may lead nowhere, or to another node: after a
+    # restart on another port, or behind a port mapping. The client's own endpoint may still be it.
+    for address in (member.client_address, None):
+        with suppress(StatehouseError):
+            status = await cluster.status(session, address)
+            if status.node_uuid == member.node_uuid:
+                return status.erased_through >= commit_ts
+    return False
