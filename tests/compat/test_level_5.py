@@ -1,0 +1,80 @@
+"""A data directory and a backup written by commit 868b382c stay readable and usable."""
+
+from __future__ import annotations
+
+import pytest
+
+from statehouse import EffectFailedError, EffectUnknownError, Statehouse, check_events
+from statehouse.core.levels import FEATURE_LEVEL
+from tests.compat.level_5_data import answers, expected, unpack
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
+
+EXPECTED = expected("engine")
+
+
+@pytest.mark.parametrize("source", ["data directory", "backup"])
+def test_old_data_gives_the_same_answers_and_accepts_writes(source, tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        unpack(tmp_path)
+        if source == "backup":
+            node.restore("node.backup", "restored", "--no-erasures")
+        node.start()
+        with Statehouse(node.url) as client:
+            eventually(lambda: client.cluster_status().level == FEATURE_LEVEL)
+            assert answers(client, EXPECTED["last"]) == EXPECTED["answers"]
+            assert_verifies(client)
+            continue_forks(client)
+            continue_generations(client)
+            continue_effects(client)
+            written = answers(client, EXPECTED["last"])
+        node.kill()
+        node.start()
+        with Statehouse(node.url) as client:
+            assert answers(client, EXPECTED["last"]) == written
+            assert_verifies(client)
+
+
+def assert_verifies(client):
+    result = list(client.verify())[-1]
+    assert result.ok, result.fault
+    assert check_events(client.replay(everything=True, with_proof=True), whole=True).ok
+
+
+def continue_forks(client):
+    # The old merge is the base: the goal that it brought over is neither copied nor a conflict.
+    merge = client.merge("scout-east", "scout")
+    assert [(written.key, written.value) for written in merge.written] == [("camp", "east")]
+    assert client.add("scout", "steps", 1) == 301
+    client.fork("sensor", "sensor-copy", "calibrated")
+    assert client.get("sensor-copy", "reading") == 2
+
+
+def continue_generations(client):
+    old = client.get_state("desk", "note")
+    with client.begin_transaction() as tx:
+        tx.write("desk", "note", "new", if_version=old.version)
+        tx.create("desk", "goal", "new")
+        tx.write("closed", "note", "new", if_absent=True)
+    assert tx.results[1] is True
+    assert tx.versions[0] == old.version + 1
+    assert client.erase("desk", key="note", wait_s=60).waiting == ()
+    assert [version.value for version in client.history("desk", "note") if version.exists] == []
+    assert client.get("desk-copy", "note") is None
+    assert client.get("desk-copy", "goal") == "only in the first generation"
+
+
+def continue_effects(client):
+    def repeated():
+        pytest.fail("the action ran again")
+
+    receipt = client.effect("billing", "run-1", "charge", repeated, arguments={"cents": 500})
+    assert receipt == {"receipt": 17}
+    with pytest.raises(EffectFailedError, match="declined"):
+        client.effect("billing", "run-1", "refund", repeated)
+    with pytest.raises(EffectUnknownError):
+        client.effect("billing", "run-1", "mail", repeated)
+    client.end_effect("billing", *client.unknown_effects("billing"), result="sent")
+    assert client.effect("billing", "run-1", "mail", repeated) == "sent"
+    with client.lease("billing", "printer") as lease:
+        assert list(lease.token) > client.get("billing", "token")

@@ -1,0 +1,91 @@
+"""A durable single-node cluster whose wall clock a test can shift between starts."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from statehouse_sdk.testing.processes import HOST, clean_environment, free_base_port
+
+from tests.helpers.waiting import eventually
+
+WAIT_S = 120
+# The node's own program. Only the wall clock is shifted: durations stay real.
+_SHIFTED = """
+import runpy, sys, time
+offset_ns, real_time_ns = int(sys.argv.pop(1)) * 10**9, time.time_ns
+time.time_ns = lambda: real_time_ns() + offset_ns
+runpy.run_module("statehouse", run_name="__main__")
+"""
+
+
+class ShiftedNode:
+    """Runs in `directory`, with its data in `directory / data`."""
+
+    def __init__(self, directory, *flags):
+        self.directory = directory
+        self.flags = flags
+        self.data = "data"
+        self.clock_offset_s = 0
+        self.credentials = ""
+        self.url = f"{HOST}:{free_base_port(1)}"
+        self.log = directory / "node.log"
+        self._process = None
+
+    def start(self):
+        """Returns when the node is the leader."""
+        command = self._command("--end-with", os.getpid())
+        with self.log.open("ab") as log:
+            offset = log.tell()
+            self._process = subprocess.Popen(
+                command, cwd=self.directory, env=clean_environment(), stdout=log, stderr=log
+            )
+
+        def is_leader():
+            text = self.log.read_bytes()[offset:].decode(errors="replace")
+            if self._process.poll() is not None:
+                raise RuntimeError(f"the node exited:\n{text[-2000:]}")
+            return "Leader changed leader=" in text
+
+        eventually(is_leader, timeout_s=WAIT_S)
+
+    def kill(self):
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def restore(self, backup, data, *options):
+        """Restores a backup into the new directory `data`, which the next start uses."""
+        self.data = data
+        self._run(self._command("restore", backup, *options), {})
+
+    def ctl(self, *arguments):
+        """Runs `statehousectl` against the node and returns its output."""
+        settings = {"STATEHOUSE_URL": self.url, "STATEHOUSE_CREDENTIALS": self.credentials}
+        return self._run([sys.executable, "-P", "-m", "statehouse_sdk.cli", *arguments], settings)
+
+    def _command(self, *arguments):
+        settings = "--name", "n1", "--listen", self.url, "--data", self.data, *self.flags
+        arguments = self.clock_offset_s, *arguments, *settings, "--disk-reserve-mib", 64
+        return [sys.executable, "-P", "-c", _SHIFTED, *map(str, arguments)]
+
+    def _run(self, command, settings):
+        result = subprocess.run(
+            command,
+            cwd=self.directory,
+            env=clean_environment() | settings,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
+        )
+        if result.returncode:
+            raise RuntimeError(f"exit code {result.returncode}:\n{result.stdout}{result.stderr}")
+        return result.stdout
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.kill()
