@@ -51,6 +51,10 @@ KEPT_ROLE_LEVEL: Final = 5
 """The level from which on no role can be removed that a user has."""
 GENERATION_LEVEL: Final = 6
 """The level from which no version, condition, ttl or fork reaches into an earlier generation."""
+RETAINED_MERGE_LEVEL: Final = 6
+"""The level from which retention keeps the labels of merges, and recently replaced merge bases."""
+REMOVED_FORK_LEVEL: Final = 6
+"""The level from which a removed fork can be forked for as long as its state is retained."""
 
 
 def needed_by(transaction: Transaction) -> int:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from random import Random
 
 import pytest
-from statehouse_sdk import AsyncStatehouse, UnrelatedAgentsError
+from statehouse_sdk import AsyncStatehouse, TrimmedError, UnrelatedAgentsError
 from statehouse_sdk.models import merge_steps
 
+from statehouse.core.model import Submission
 from tests.helpers.naming import named
+from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
 from tests.oracle.merge_model import DELETED, Agent, is_conflict, merge
 
 KEYS = ("a1", "a2", "b1", "b2")
 HISTORIES, STEPS, AGENTS = 12, 30, 6
+TRIM = Submission(0, 0, b"", trims=True)
 
 
 class History:
@@ -114,16 +118,45 @@ class History:
             assert held == agent.values(), name
 
 
-async def compare(directory, seed):
+class Clock:
+    """The time of a node, which a test advances to let retention trim."""
+
+    def __init__(self):
+        self.ahead_us = 0
+
+    def __call__(self):
+        return time.time_ns() // 1000 + self.ahead_us
+
+    async def trim(self, served, client, hours=2):
+        """Lets the hours pass, and trims everything that is older than the last one."""
+        self.ahead_us += hours * 3_600_000_000
+        await client.put("clock", "now", 1)
+        for _ in range(2):
+            await served.node.commit(TRIM)
+            while self._is_sweeping(served):
+                await served.node.commit(TRIM)
+
+    def _is_sweeping(self, served):
+        with served.files.store.view() as view:
+            return view.sweep.through > 0
+
+
+async def compare(directory, seed, *, steps=STEPS, trim_every=0):
     """Plays one history; returns how many merges there were, and how many had conflicts."""
+    clock = Clock()
     async with (
-        serving(directory) as served,
+        serving(directory, clock) as served,
         AsyncStatehouse(served.address, namespace=f"n{seed}") as client,
     ):
         history = History(client, seed)
         await history.write()
-        for _ in range(STEPS):
+        if trim_every:
+            await client.set_retention(versions=1)
+        for step in range(1, steps + 1):
             await history.step()
+            if trim_every and step % trim_every == 0:
+                await clock.trim(served, client)
+                history.past.clear()
             await history.check()
         return history.merges, history.conflicts
 
@@ -142,6 +175,15 @@ def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
     merges, conflicts = map(sum, zip(*counts, strict=True))
     assert merges > 60
     assert 0.02 < conflicts / merges < 0.8
+
+
+@pytest.mark.seeded
+@pytest.mark.parametrize("seed", seeds_of("test_retention_changes_no_merge", fresh=20))
+def test_retention_changes_no_merge(tmp_path, seed):
+    async def scenario():
+        await compare(tmp_path, seed, steps=100, trim_every=15)
+
+    run(scenario)
 
 
 def test_a_branch_that_has_an_earlier_ones_name_takes_nothing_back(tmp_path):
@@ -170,22 +212,58 @@ def test_a_branch_that_has_an_earlier_ones_name_takes_nothing_back(tmp_path):
     run(scenario)
 
 
-def test_what_came_through_a_third_agent_stays_deleted_after_its_name_was_used_anew(tmp_path):
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_what_came_through_a_third_agent_stays_deleted_after_its_name_was_used_anew(
+    tmp_path, is_trimmed
+):
     async def scenario():
-        async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
+        clock = Clock()
+        async with serving(tmp_path, clock) as served, AsyncStatehouse(served.address) as client:
             await client.put("main", "k", 0)
             for name in ("branch", "third", "source", "target"):
                 await client.fork("main", name)
             await client.put("branch", "merged", 1)
             await client.merge("branch", "target")
             await client.merge("branch", "third")
+            await client.label("third", "draft")
             await client.remove_agent("branch")
             await client.fork("third", "branch")
             await client.put("branch", "later", 2)
             await client.merge("branch", "third")
             await client.merge("third", "source")
             await client.delete("target", "merged")
+            if is_trimmed:
+                await client.label("third", "draft")
+                await client.set_retention(versions=1)
+                await clock.trim(served, client)
             merge = await client.merge("source", "target")
             assert [one.key for one in merge.written] == ["later"]
+
+    run(scenario)
+
+
+def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
+    async def scenario():
+        clock = Clock()
+        async with serving(tmp_path, clock) as served, AsyncStatehouse(served.address) as client:
+            await client.put("main", "k", 0)
+            for name in ("branch", "source", "target"):
+                await client.fork("main", name)
+            # Both merge two generations of the name; their labels keep only the second one.
+            for key in ("first", "second"):
+                await client.put("branch", key, 1)
+                await client.merge("branch", "source")
+                if key == "first":
+                    await client.merge("branch", "target")
+                await client.remove_agent("branch")
+                await client.fork("main", "branch")
+            await client.put("branch", "third", 1)
+            await client.merge("branch", "target")
+            await client.delete("target", "first")
+            await client.set_retention(versions=1)
+            await clock.trim(served, client)
+            with pytest.raises(TrimmedError, match=r"nothing was merged.*merge base"):
+                await client.merge("source", "target")
+            assert await client.get("target", "first") is None
 
     run(scenario)

@@ -73,6 +73,8 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
     while True:
         try:
             return await merging.attempt()
+        except errors.TrimmedError as error:
+            raise merging.trimmed(error) from error
         except errors.ConflictError as error:
             pause_s = retry.pause_s(time.monotonic(), session.jitter())
             if pause_s is None:
@@ -150,14 +152,27 @@ class _Merging:
         conflicts, request = outcome.conflicts, self._request
         listed = "; ".join(str(conflict) for conflict in conflicts[:8])
         more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
-        done = "nothing was merged"
-        if self._commit_ts is not None:
-            done = f"only a part was merged, last by commit_ts {self._commit_ts}"
         return errors.MergeConflictError(
-            f"{done}: {request.source!r} and {request.target!r} both changed {listed}{more};"
-            " say with choose= or resolve= which counts",
+            f"{self._progress()}: {request.source!r} and {request.target!r} both changed"
+            f" {listed}{more}; say with choose= or resolve= which counts",
             conflicts,
         )
+
+    def trimmed(self, error: errors.TrimmedError) -> errors.TrimmedError:
+        """Returns the error for a merge that needs a state which is no longer retained."""
+        request = self._request
+        needed = "their merge base" + ("" if request.source_at is None else " or source_at")
+        return errors.TrimmedError(
+            f"{self._progress()}: merging {request.source!r} into {request.target!r} needs"
+            f" {needed}, which retention has trimmed; compare them with diff and write the keys"
+            " that you want",
+            error.earliest,
+        )
+
+    def _progress(self) -> str:
+        if self._commit_ts is None:
+            return "nothing was merged"
+        return f"only a part was merged, last by commit_ts {self._commit_ts}"
 
     # -- Bases
 
@@ -185,8 +200,8 @@ class _Merging:
         contained: dict[str, int] = {}
         while common:
             base, *common = common
-            if bases and await self._last_commit(base) <= contained.get(base.agent_id, -1):
-                continue  # nothing was written between that state and the one contained
+            if await self._is_unchanged(base, contained.get(base.agent_id)):
+                continue
             later = State(base.agent_id, latest[base.agent_id])
             removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
             if removed_at > base.commit_ts:
@@ -206,6 +221,13 @@ class _Merging:
                     contained[agent_id] = max(point, contained.get(agent_id, -1))
                 common = [one for one in common if contained.get(one.agent_id, -1) < one.commit_ts]
         return bases
+
+    async def _is_unchanged(self, state: State, since: int | None) -> bool:
+        """Whether nothing was written to an agent between a commit_ts and one of its states."""
+        if since is None or await self._last_commit(state) > since:
+            return False
+        # Retention may have trimmed the events. A base that is too old would undo deletions.
+        return not (await self._diff(State(state.agent_id, since), state)).keys
 
     async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
         """The last point before `commit_ts` up to where a side contains an agent; 0: none."""
@@ -238,7 +260,7 @@ class _Merging:
             namespace = self._request.namespace
             point: dict[str, Any] = {"agent_id": state.agent_id, "at": state.commit_ts}
             request = requests.build(wire.LineageRequest, namespace=namespace, **point)
-            listed = requests.build(wire.ListLabelsRequest, namespace=namespace, **point)
+            listed = requests.build(wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point)
             lineage = await reads.model(self._session, request, Lineage)
             labels = await reads.items(self._session, listed, "labels")
             self._ancestries[state] = Ancestry(state, lineage, labels)

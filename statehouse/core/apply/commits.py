@@ -66,7 +66,7 @@ class Commits:
         self.salts: Iterator[bytes] = _NO_SALTS
         """For the values of the current group."""
         self._time_us = 0
-        self.level = 1
+        self.level = max(head.level, 1)
         """The feature level of the current group."""
         self._headers: tuple[bytes, ...] = ()
         """The header of new records, by kind; all records of a group share the time."""

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
 from statehouse.core import limits, validation
+from statehouse.core.apply.forgetting.pins import MERGE_PREFIXES
 from statehouse.core.errors import Failure, LimitExceeded, Reason
 from statehouse.rpc.access.caller import ANYBODY
 from statehouse.rpc.access.hiding import hide
@@ -83,7 +85,10 @@ class HistoryService:
 
             scope = LabelScope(request.namespace, request.agent_id)
             at = self._reads.resolve(view, request, "at", scope)
-            rows = view.labels(request.namespace, request.agent_id, at)
+            rows = chain.from_iterable(
+                view.labels(request.namespace, request.agent_id, at, prefix)
+                for prefix in (MERGE_PREFIXES if request.merges_only else [""])
+            )
             async for message in self._reads.stream(rows, _label_bytes, build):
                 yield message
 

@@ -197,6 +197,55 @@ def test_a_label_keeps_its_point_for_the_forks_that_inherited_it(history):
         assert view.get("default", "f", "k", at=4).value == b"2"
 
 
+def test_a_recently_removed_fork_can_be_forked(history):
+    history.commit(mark(Rule("", "", versions=1)))
+    point = history.commit(write("k", b"1"))
+    history.commit(mark(Fork("a", point), agent="f"))
+    for value in b"2", b"3":
+        history.commit(write("k", value))
+    history.trim()
+    recent = history.commit(write("own", agent="f"))
+    history.commit(mark(Removal(), agent="f"))
+    history.trim(after_us=0)
+    history.commit(mark(Fork("f", recent), agent="g"))
+    history.commit(mark(Removal(), agent="g"))
+    history.commit(mark(Fork("f", recent), agent="g"))
+    with history.view() as view:
+        assert view.get("default", "g", "k").value == b"1"
+    history.commit(mark(Removal(), agent="g"))
+    history.trim()
+    assert history.refused(mark(Fork("a", point), agent="h")).reason == Reason.TRIMMED
+
+
+def test_a_merge_base_stays_while_a_retained_state_names_it(history):
+    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(write("k", agent="target"))
+    base = history.commit(write("k", b"1"))
+    merged = history.commit(mark(Label("merged/a", base), agent="target"))
+    newer = history.commit(write("k", b"2"))
+    history.trim()
+    history.commit(mark(Label("merged/a", newer), agent="target"))
+    history.trim(after_us=0)
+    with history.view() as view:
+        assert view.get("default", "a", "k", base).value == b"1"
+    history.trim()
+    with history.view() as view:
+        assert [row.commit_ts for row in view.labels("default", "target", merged)] == [base]
+        with pytest.raises(Failure, match="no longer kept"):
+            view.get("default", "a", "k", base)
+
+
+def test_the_history_of_a_fork_has_no_trace_of_an_earlier_generation_of_its_parent(history):
+    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(write("k"))
+    history.commit(mark(Removal()))
+    history.commit(mark(Fork("a", history.commit(write("other"))), agent="f"))
+    history.trim()
+    with history.view() as view:
+        for newest_first in False, True:
+            assert list(view.versions("default", "f", "k", newest_first=newest_first)) == []
+
+
 def test_a_duration_keeps_every_point_within_it(history):
     history.commit(mark(Rule("", "", duration_us=3 * HOUR_US)))
     for number in range(240):

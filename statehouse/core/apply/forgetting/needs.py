@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from statehouse.core import codec, limits, marks
+from statehouse.core import codec, levels, limits, marks
 from statehouse.core.apply.forgetting import trimmed
+from statehouse.core.apply.forgetting.pins import is_merge_label
 from statehouse.core.keys import (
     Table,
     agent_key,
@@ -95,6 +96,9 @@ class Needs:
         """Returns the time since when everything about a key is kept; None: always."""
         rule = self._rule(row)
         if rule is None or rule.keeps_all or row.key in marks.FOR_EVER:
+            return None
+        # Without them a later merge cannot tell which changes two agents already share.
+        if is_merge_label(row.key) and self._commits.level >= levels.RETAINED_MERGE_LEVEL:
             return None
         return self._now_us - max(rule.duration_us, limits.RECEIPT_WINDOW_US)
 

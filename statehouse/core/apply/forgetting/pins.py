@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from statehouse.core.apply.forgetting.trimmed import reach_of
-from statehouse.core.codec import decode_event
+from statehouse.core.codec import decode_event, decode_record_header
 from statehouse.core.keys import (
     Table,
     agent_key,
     agent_of,
+    names,
     namespace_of,
     number_of,
     record_key,
@@ -23,7 +24,7 @@ from statehouse.core.keys import (
     terminated,
     u64,
 )
-from statehouse.core.levels import GENERATION_LEVEL
+from statehouse.core.levels import GENERATION_LEVEL, REMOVED_FORK_LEVEL, RETAINED_MERGE_LEVEL
 from statehouse.core.marks import FORK, LABEL, Fork, Label, mark_of
 from statehouse.core.model import Kind
 
@@ -42,6 +43,9 @@ MERGED: Final = "merged"
 """Labels that a merge has set begin so."""
 _MERGED: Final = f"{MERGED}/"
 _MERGED_KEYS: Final = f"{MERGED}-keys/"
+MERGE_PREFIXES: Final = (_MERGED_KEYS, _MERGED)
+"""The prefixes that are reserved for those labels, in bytewise order."""
+_MERGE_KEYS: Final = tuple(LABEL + prefix for prefix in MERGE_PREFIXES)
 _decode_names = msgspec.json.Decoder(list[str]).decode
 
 Points = list[tuple[bytes, int]]
@@ -83,6 +87,11 @@ def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[
                 target = agent_key(one.namespace, one.agent_id)
                 points = points_of(commits.agents, target, label, commits.level)
                 yield merged, [agent for agent, _ in points]
+
+
+def is_merge_label(key: str) -> bool:
+    """Whether a key is that of a label in which a merge records what it brought over."""
+    return key.startswith(_MERGE_KEYS)
 
 
 def merged_agent(label: str) -> str | None:
@@ -160,14 +169,41 @@ class Pins:
         if latest is not None and latest[1] == commit_ts and latest[2] != _TOMBSTONE:
             return True
         if not mark.endswith(_FORK):
+            if self._is_recent_merge(agent, mark, commit_ts, since_us):
+                return True
             return self._is_inherited(agent, mark, commit_ts, since_us)
         if since_us is None:
+            # Trimming deletes the row of a removed fork together with the first version it needed.
+            return self._commits.level >= REMOVED_FORK_LEVEL
+        removed_at_us = self._removed_at_us(agent, commit_ts)
+        return removed_at_us is None or removed_at_us >= since_us
+
+    def _is_recent_merge(
+        self, agent: bytes, label: bytes, commit_ts: int, since_us: int | None
+    ) -> bool:
+        """Whether a label of a merge was still set at `since_us`.
+
+        The agent can be merged or forked as it was at that time, and then needs this base.
+        """
+        if since_us is None or self._commits.level < RETAINED_MERGE_LEVEL:
             return False
+        if not is_merge_label(names(label)[-1]):
+            return False
+        ends_us = []
+        newer = self._rows.last(Table.RECORDS, record_key(label, commit_ts + 1, 0))
+        if newer is not None and newer[0].startswith(label):
+            ends_us.append(decode_record_header(newer[1])[1])
+        removed_at_us = self._removed_at_us(agent, commit_ts)
+        if removed_at_us is not None:
+            ends_us.append(removed_at_us)
+        return min(ends_us, default=since_us) >= since_us
+
+    def _removed_at_us(self, agent: bytes, commit_ts: int) -> int | None:
+        """Returns when the agent was first removed after a commit; None: not before this apply."""
         removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
         if removal is None or not removal[0].startswith(agent):
-            return True  # This apply has removed it.
-        event = decode_event(self._commits.event_row(number_of(removal[0])))
-        return event.committed_at_us >= since_us
+            return None
+        return decode_event(self._commits.event_row(number_of(removal[0]))).committed_at_us
 
     def _is_inherited(
         self, agent: bytes, label: bytes, commit_ts: int, since_us: int | None
