@@ -199,7 +199,10 @@ def decode_transaction(data: bytes) -> Transaction:
 
 def encode_submission(submission: Submission) -> bytes:
     """Encodes the command that a node proposes."""
-    return _encode(submission)
+    if submission.read_at:
+        return _encode(submission)
+    # Most transactions read nothing, and keep the encoding of earlier feature levels.
+    return _encode(msgspec.structs.astuple(submission)[:-1])
 
 
 def decode_submission(data: bytes) -> Submission:

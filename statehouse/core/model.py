@@ -140,6 +140,8 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     """Instead of a transaction; only a leader says so."""
     trims: bool = False
     """Instead of both: the log entry trims history."""
+    read_at: int = 0
+    """The earliest commit_ts at which the client read a version that it requires; 0: unknown."""
 
 
 class Origin(Struct, frozen=True, array_like=True, gc=False):

@@ -797,8 +797,14 @@ class CommitRequest(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     TXN_ID_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
+    READ_AT_FIELD_NUMBER: _builtins.int
     txn_id: _builtins.str
     """Shown in replays; when empty, made from the op id."""
+    read_at: _builtins.int
+    """The earliest commit_ts at which a version in the preconditions was read; 0: unknown. If an
+    agent was removed and became a fork since, its version conditions fail: the fork may have
+    inherited the same number with another value. Checked from feature level 6.
+    """
     @_builtins.property
     def op_id(self) -> Global___OpId: ...
     @_builtins.property
@@ -818,10 +824,11 @@ class CommitRequest(_message.Message):
         metadata: Global___Metadata | None = ...,
         txn_id: _builtins.str = ...,
         ranges: _abc.Iterable[Global___KeyRange] | None = ...,
+        read_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "txn_id", b"txn_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "read_at", b"read_at", "txn_id", b"txn_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

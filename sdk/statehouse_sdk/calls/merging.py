@@ -260,7 +260,9 @@ class _Merging:
             namespace = self._request.namespace
             point: dict[str, Any] = {"agent_id": state.agent_id, "at": state.commit_ts}
             request = requests.build(wire.LineageRequest, namespace=namespace, **point)
-            listed = requests.build(wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point)
+            listed = requests.build(
+                wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point
+            )
             lineage = await reads.model(self._session, request, Lineage)
             labels = await reads.items(self._session, listed, "labels")
             self._ancestries[state] = Ancestry(state, lineage, labels)

@@ -349,6 +349,10 @@ class TransactionBuffer:
         """The request without its op id; raises TransactionAbortedError if it is too large."""
         txn_id = commits.TXN_ID + self.txn_id.encode()
         fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
+        if self._read:
+            fields.append(
+                commits.earliest_read(min(read.served_at for read in self._read.values()))
+            )
         if self._metadata is not None:
             fields.append(commits.field(commits.METADATA, self._metadata))
         size = sum(map(len, fields))

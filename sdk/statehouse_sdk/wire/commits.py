@@ -79,6 +79,11 @@ def expects_unchanged_since(place: bytes, commit_ts: int) -> bytes:
     return field(_PRECONDITION, place + b"\x30" + varint(commit_ts))
 
 
+def earliest_read(commit_ts: int) -> bytes:
+    """The `read_at` field of the request."""
+    return b"\x38" + varint(commit_ts)
+
+
 def expects_lease(lease: HeldLease) -> bytes:
     """A precondition: this lease still lasts."""
     message = state.Precondition(

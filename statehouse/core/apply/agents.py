@@ -81,6 +81,11 @@ class Agents:
         life = self.life(agent)
         return 0 if life is None else life.version
 
+    def forked_at(self, agent: bytes) -> int:
+        """Returns the commit_ts at which the agent began as a fork; 0 if it is none."""
+        life = self.life(agent)
+        return 0 if life is None or life.parent_id is None else life.first_commit_ts
+
     def life_at(self, agent: bytes, commit_ts: int) -> AgentFacts | None:
         """Returns the life that an agent had at `commit_ts`."""
         life = self.life(agent)

@@ -174,7 +174,7 @@ class Engine:
             if erased:
                 # No receipt: the same op id may be tried again, and is decided then.
                 return refusals.erasing(erased)
-        answer: Answer | None = self._refusal(transaction, index, marked=marked)
+        answer: Answer | None = self._refusal(transaction, submission.read_at, index, marked=marked)
         if answer is None:
             answer = self._commit(transaction, submission.user, index, marked=marked)
         self._sessions.remember(submission, transaction, answer, index)
@@ -192,12 +192,14 @@ class Engine:
         answer = repeated_answer(event, transaction, submission.user, self._commits.records)
         return answer or refusals.op_id_reused(transaction.sequence)
 
-    def _refusal(self, transaction: Transaction, index: int, *, marked: bool) -> Refused | None:
+    def _refusal(
+        self, transaction: Transaction, read_at: int, index: int, *, marked: bool
+    ) -> Refused | None:
         """Checks everything that the state before the transaction decides."""
         commits = self._commits
         refused = None
         if transaction.preconditions:
-            refused = refusals.conditions_refusal(transaction.preconditions, commits)
+            refused = refusals.conditions_refusal(transaction.preconditions, read_at, commits)
         if transaction.ranges and refused is None:
             refused = self._ranges.refusal(transaction.ranges, index)
         if self._claims and refused is None:

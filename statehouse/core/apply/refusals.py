@@ -53,13 +53,18 @@ def causes_refusal(causes: tuple[int, ...], last: int) -> Refused | None:
     return future(f"metadata.caused_by names commit_ts {latest}", last) if latest > last else None
 
 
-def conditions_refusal(preconditions: Sequence[Precondition], commits: Commits) -> Refused | None:
-    """Refuses a transaction whose preconditions do not all hold."""
+def conditions_refusal(
+    preconditions: Sequence[Precondition], read_at: int, commits: Commits
+) -> Refused | None:
+    """Refuses a transaction whose preconditions do not all hold; read_at: as in `Submission`."""
     conflicts = []
     for precondition in preconditions:
         agent = agent_key(precondition.namespace, precondition.agent_id)
         latest = commits.latest_of(agent, agent + terminated(precondition.key))
-        conflict = conflict_of(precondition, latest, commits.generation_start(agent))
+        removed_at = commits.generation_start(agent)
+        # Only a fork can have a version that its name had before: it keeps its parent's numbers.
+        is_outdated = bool(read_at and removed_at) and commits.agents.forked_at(agent) > read_at
+        conflict = conflict_of(precondition, latest, removed_at, is_outdated=is_outdated)
         if conflict is not None:
             if precondition.expectation == _HELD:
                 return lease_lost(precondition, commits)
@@ -68,17 +73,22 @@ def conditions_refusal(preconditions: Sequence[Precondition], commits: Commits) 
 
 
 def conflict_of(
-    precondition: Precondition, latest: Latest | None, removed_at: int = 0
+    precondition: Precondition,
+    latest: Latest | None,
+    removed_at: int = 0,
+    *,
+    is_outdated: bool = False,
 ) -> Conflict | None:
     """Checks a precondition against the last version of its key; None if it holds.
 
-    removed_at: the last removal of the key's agent, which changed every key.
+    removed_at: the last removal of the key's agent, which changed every key. is_outdated: the
+    expected version was read in an earlier generation of the agent.
     """
     version, commit_ts, exists = 0, 0, False
     if latest is not None:
         version, commit_ts, exists = latest[0], latest[1], latest[2] != _TOMBSTONE
     if precondition.expectation == _VERSION:
-        holds = version == precondition.number
+        holds = version == precondition.number and not is_outdated
     elif precondition.expectation == _ABSENT:
         holds = not exists
     elif precondition.expectation == _HELD:

@@ -226,7 +226,9 @@ def submission(
             backend.require_level(level)
     if caller.is_judged:
         caller.judge(transaction)
-    return Submission(op_id.born_at, op_id.acknowledged_through, encoded, caller.user)
+    return Submission(
+        op_id.born_at, op_id.acknowledged_through, encoded, caller.user, read_at=request.read_at
+    )
 
 
 def _record_bytes(record: Record) -> int:
