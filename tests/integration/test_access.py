@@ -398,7 +398,9 @@ def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, mon
             # Whoever has to save the cluster gets what there is.
             assert eventually(lambda: admin.cluster_status(url)).name == node.name
             saved = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]
-            assert run(["--url", url, *saved]) == 0
+            assert run(["--url", url, "--timeout", "0.5", *saved]) == 1
+            assert not (tmp_path / "saved").exists()
+            assert run(["--url", url, *saved, "--stale"]) == 0
         finally:
             for other in others:
                 other.signal(signal.SIGCONT)
