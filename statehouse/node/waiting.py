@@ -262,12 +262,15 @@ class NotifyingMachine:
         self._notifier.notify()
 
 
+_T = TypeVar("_T")
+
+
 def start_work(
-    work: Coroutine[Any, Any, None], on_error: Callable[[Exception], None]
-) -> asyncio.Task[None]:
+    work: Coroutine[Any, Any, _T], on_error: Callable[[Exception], None]
+) -> asyncio.Task[_T]:
     """Runs `work` until it is cancelled; `on_error` gets the error that ends it before."""
 
-    def end(task: asyncio.Task[None]) -> None:
+    def end(task: asyncio.Task[_T]) -> None:
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):
             on_error(error)
@@ -275,9 +278,6 @@ def start_work(
     task = asyncio.ensure_future(work)
     task.add_done_callback(end)
     return task
-
-
-_T = TypeVar("_T")
 
 
 async def call_in_thread(call: Callable[[], _T], name: str) -> _T:

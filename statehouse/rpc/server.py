@@ -8,6 +8,7 @@ import math
 import os
 import socket
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc
@@ -54,11 +55,11 @@ from statehouse.rpc.services.replay import Replays
 from statehouse.rpc.services.state import StateService
 from statehouse.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
 from statehouse.rpc.v1.leader_route import LeaderRoute
+from statehouse.supervisor import supervise
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Awaitable, Callable, Collection, Mapping
     from pathlib import Path
-    from typing import Any
 
     from statehouse.rpc.access.identity import OwnerOf
     from statehouse.rpc.backend import Backend
@@ -205,7 +206,7 @@ class RpcServer:
             about = now_us, route.last_commit_ts, stale_without_leader_s, self._owner_of
             guard = self._guard = Guard(backend, self._clients, *about)
             self._channels.token = guard.node_token
-            self._tasks.append(asyncio.create_task(_guarded("bans", _enforce_bans(guard, ban))))
+            self._start_job("bans", partial(_enforce_bans, guard, ban))
         self._exchange = Exchange(reads, self._inbox, self._outbox, guard)
         gateway = V1Gateway(
             backend,
@@ -235,22 +236,22 @@ class RpcServer:
                 (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
             )
         await self._server.start()
-        loops = (
-            _guarded("health", self._health.run()),
-            _guarded("followers", followers.run()),
-            _guarded("open files", _keep_files(self._port)),
-            _guarded("memory", _keep_memory()),
-            _guarded("sweep", _every(SWEEP_INTERVAL_S, gateway.sweep)),
-            _guarded("inbox", _every(inbox.SWEEP_INTERVAL_S, self._inbox.sweep)),
-            _guarded("outbox", _every(outbox.SWEEP_INTERVAL_S, self._outbox.sweep)),
-        )
-        self._tasks += map(asyncio.create_task, loops)
+        self._start_job("health", self._health.run)
+        self._start_job("followers", followers.run)
+        self._start_job("open files", partial(_keep_files, self._port))
+        self._start_job("memory", _keep_memory)
+        self._start_job("sweep", partial(_every, SWEEP_INTERVAL_S, gateway.sweep))
+        self._start_job("inbox", partial(_every, inbox.SWEEP_INTERVAL_S, self._inbox.sweep))
+        self._start_job("outbox", partial(_every, outbox.SWEEP_INTERVAL_S, self._outbox.sweep))
         if secure is not None and self._clients == TOKENS:
             first = FirstAdmin(backend, secure / FILE, lambda: os.urandom(16))
-            self._tasks.append(asyncio.create_task(_guarded("first admin", first.run())))
+            self._start_job("first admin", first.run)
         if compare_interval_s:
             divergence = DivergenceCheck(backend, self._channels, compare_interval_s)
-            self._tasks.append(asyncio.create_task(_guarded("divergence", divergence.run())))
+            self._start_job("divergence", divergence.run)
+
+    def _start_job(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
+        self._tasks.append(asyncio.create_task(supervise(name, job)))
 
     async def refresh_health(self) -> None:
         """Updates health at once, so that clients leave before the server stops."""
@@ -327,11 +328,3 @@ async def _keep_memory() -> None:
                 await asyncio.to_thread(process.return_free_memory)
                 kept_bytes = process.memory_bytes()
                 again_at_s = now_s() + _MEMORY_CALM_S if has_grown else math.inf
-
-
-async def _guarded(what: str, work: Any) -> None:
-    try:
-        await work
-    except Exception as error:
-        # The server goes on, but a health that no longer changes must be noticed.
-        _log.error("Background work failed", cause=error, work=what)

@@ -111,9 +111,10 @@ class NodeCertificates:
             try:
                 states = self._states()
                 if states != self._state:
-                    # Noted before they are read: files that change meanwhile are read once more.
-                    self._state = states
                     before, self._loaded = self._loaded, self._load()
+                    # Only after success: the cause of a failure, such as the mode of the key or the
+                    # clock, may go away without a change of the files.
+                    self._state = states
                     self._warned_days = math.inf
                     self.withdrawals += bool(before.authorities - self._loaded.authorities)
                     self._report(f"loaded the new certificates in {self._paths[0].parent}")
@@ -149,11 +150,11 @@ class NodeCertificates:
 
     def _load(self) -> _Loaded:
         authority, certificate, key = self._paths
-        state = key.stat()
-        # Kubernetes gives secrets to root and lets the node's group read them.
-        if state.st_mode & (0o037 if state.st_uid == 0 else 0o077):
-            raise CertificatesRefused(f"others can read {key}: chmod 600 {key}")
         try:
+            state = key.stat()
+            # Kubernetes gives secrets to root and lets the node's group read them.
+            if state.st_mode & (0o037 if state.st_uid == 0 else 0o077):
+                raise CertificatesRefused(f"others can read {key}: chmod 600 {key}")
             pem = authority.read_bytes(), certificate.read_bytes(), key.read_bytes()
             contexts = {accepts: self._context(accepts) for accepts in (True, False)}
             said = rehearse_handshake(contexts[True], contexts[False])

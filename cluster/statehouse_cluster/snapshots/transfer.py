@@ -145,6 +145,8 @@ class SnapshotTransfer:
         self._problem = ""
         """Why this node can offer no snapshot."""
         self._incoming: _Incoming | None = None
+        self._superseded: Path | None = None
+        """A partial download. The next one removes it, but only if its leader responds."""
         self._download_count = 0
         self._taken: _Incoming | None = None
         self._left: dict[Path, float] = {}
@@ -208,6 +210,8 @@ class SnapshotTransfer:
         if incoming is not None and incoming.is_over and now >= incoming.retry_at:
             incoming = None
         if incoming is None:
+            if self._incoming is not None and self._incoming.download.received_bytes:
+                self._superseded = self._incoming.download.directory
             self._download_count += 1
             directory = self._incoming_root / str(self._download_count)
             download = Download(self._files, directory, offer, self._reserve_bytes)
@@ -261,6 +265,9 @@ class SnapshotTransfer:
             return
         self._incoming = None
         self._remove(incoming.download.directory)
+        if self._superseded is not None:
+            self._remove(self._superseded)
+            self._superseded = None
 
     def close(self) -> None:
         """Has a fetch end soon."""

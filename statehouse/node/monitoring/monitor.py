@@ -12,6 +12,7 @@ from statehouse.node.monitoring import usage
 from statehouse.node.monitoring.http import Page
 from statehouse.node.monitoring.metrics import Facts, exposition
 from statehouse.node.waiting import call_in_thread
+from statehouse.supervisor import supervise
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +59,7 @@ class Monitor:
             # Probes have no secrets.
             open_to_all=("/livez", "/readyz"),
         )
-        self._measuring = asyncio.create_task(self._measure())
+        self._measuring = asyncio.create_task(supervise("disk usage", self._measure))
 
     def stop(self) -> None:
         """Closes the port."""

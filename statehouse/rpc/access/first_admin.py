@@ -77,7 +77,12 @@ class FirstAdmin:
     def _read(self) -> str:
         try:
             return self._file.read_text("ascii").strip()
-        except (OSError, UnicodeError):
+        except FileNotFoundError:
+            return ""
+        except (OSError, UnicodeError) as error:
+            if str(error) != self._fault:
+                self._fault = str(error)
+                _log.warning("The first admin's file cannot be read", file=self._file, error=error)
             return ""
 
     def _submission(self, view: StateView, digest: str) -> Submission:

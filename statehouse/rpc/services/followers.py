@@ -64,7 +64,10 @@ class Followers:
 
     async def run(self) -> None:
         """Serves all followers until cancelled."""
-        await asyncio.gather(self._read(), self._wake())
+        # If one fails, both end, so that a restart does not run one of them twice.
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._read())
+            tasks.create_task(self._wake())
 
     async def follow(
         self, scope: EventScope, through: int, *, applied: int, stale: bool

@@ -112,6 +112,22 @@ def test_new_files_count_without_a_restart(
     assert lines == [f"loaded the new certificates in {folder}"]
 
 
+def test_a_failed_reload_is_retried(
+    authority: Authority, pass_a_second: Callable[[], None]
+) -> None:
+    lines: list[str] = []
+    folder = authority.store("n1", authority.make("node/n1"))
+    node = NodeCertificates(folder, "n1", [], lines.append, lines.append)
+    before = node.pem()
+    readable_key(authority)
+    pass_a_second()
+    assert node.pem() is before
+    assert "chmod 600" in lines[0]
+    (folder / "node.key").chmod(0o600)
+    pass_a_second()
+    assert node.pem()[1] == (folder / "node.crt").read_bytes() != before[1]
+
+
 @pytest.mark.parametrize("text", [b"", b"half a certificate"])
 def test_broken_files_leave_the_old_ones_in_use(
     authority: Authority,

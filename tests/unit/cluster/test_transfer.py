@@ -134,6 +134,16 @@ def test_a_half_that_nobody_offers_any_more_is_removed(leader, follower):
     assert incoming(follower) == []
 
 
+def test_a_partial_download_is_removed_even_if_the_next_one_never_starts(leader, follower):
+    leader.offer(follower)
+    leader.carry(follower, 3)
+    next_leader = SnapshotNode("n3", FILES)
+    next_leader.offer(follower)
+    next_leader.carry(follower, 0)
+    follower.wait(transfer.IDLE_S + 1)
+    assert incoming(follower) == []
+
+
 def test_a_snapshot_that_was_not_installed_is_removed(leader, follower):
     leader.offer(follower)
     leader.carry(follower)
