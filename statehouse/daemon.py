@@ -34,7 +34,7 @@ from statehouse_cluster.startup import StartRefused
 from statehouse import addresses, commands, config, logs, process
 from statehouse.core import limits
 from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.node.disk import NodeFiles, reserve_bytes_of
+from statehouse.node.disk import NodeFiles
 from statehouse.node.monitoring.http import HttpServer
 from statehouse.node.monitoring.monitor import Monitor
 from statehouse.node.node import Node
@@ -44,7 +44,6 @@ from statehouse.storage.table_rows import StoreFailed, StoreRefused
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from statehouse_cluster.disk.identity import DataDirectory
     from statehouse_cluster.interfaces import Certificates
     from statehouse_cluster.network.certificates import NodeCertificates
 
@@ -166,9 +165,12 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         click.echo(banner(settings, str(listens), version(), git_sha()), nl=False)
     clock = process.Clock()
     files = NodeFiles(
-        None if settings.use_memory else settings.data_dir, settings.name, now_us=clock
+        None if settings.use_memory else settings.data_dir,
+        settings.name,
+        now_us=clock,
+        reserve_bytes=settings.disk_reserve_mib * 1024 * 1024,
     )
-    cluster = _cluster_settings(settings, files.directory, str(listens), certificates)
+    cluster = _cluster_settings(settings, files, str(listens), certificates)
     node = Node(
         cluster,
         files.store,
@@ -321,13 +323,13 @@ def _stop_signal(parent: int | None) -> asyncio.Future[str]:
 
 def _cluster_settings(
     settings: NodeConfig,
-    directory: DataDirectory,
+    files: NodeFiles,
     listens: str,
     certificates: Certificates | None,
 ) -> ClusterSettings:
     return ClusterSettings(
         name=settings.name,
-        directory=directory,
+        directory=files.directory,
         peer_listen=settings.peer_address,
         client_address=settings.advertise or listens,
         peers=settings.peers,
@@ -335,8 +337,7 @@ def _cluster_settings(
         level=FEATURE_LEVEL,
         certificates=certificates,
         bounds=Bounds(
-            disk_reserve_bytes=settings.disk_reserve_mib * 1024 * 1024
-            or reserve_bytes_of(directory.path),
+            disk_reserve_bytes=files.reserve_bytes,
             group_commands_max=limits.GROUP_TRANSACTIONS_MAX,
             group_bytes_max=limits.GROUP_BYTES_MAX,
             queue_commands_max=limits.QUEUE_TRANSACTIONS_MAX,

@@ -1,21 +1,24 @@
 """Copies the applied state of a running node, file by file.
 
 The copy is a checkpoint: mostly links to tables of the database, which never change. Nobody waits
-for it, and it costs no room but that of tables which the database drops meanwhile.
+for it, and it costs no room but that of tables which the database drops meanwhile. So it also
+works on a full node, where reclaiming.py aborts it before those tables use up the reserve.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-import shutil
+from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from statehouse.core import limits
 from statehouse.core.errors import Failure, Reason
 from statehouse.lifecycle import StateCopy, StateFile
+from statehouse.logs import Log
 from statehouse.node.waiting import call_in_thread
+from statehouse.storage.compaction import NotEnoughSpaceError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Collection, Iterator
@@ -23,8 +26,11 @@ if TYPE_CHECKING:
 
     from statehouse_cluster.settings import ClusterSettings
 
+    from statehouse.core.codec import Head
     from statehouse.lifecycle import CopyPart
     from statehouse.storage.state_store import StateStore
+
+_log = Log("backup")
 
 _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
@@ -39,21 +45,18 @@ async def copy_state(
 ) -> AsyncGenerator[CopyPart, None]:
     """Yields None while the copy is made, then what it is, then the bytes of its files in order.
 
-    known: the fingerprints of files to leave out. Refuses on a full disk: tables that the database
-    drops stay until the copy ends.
+    known: the fingerprints of files to leave out.
     """
-    if shutil.disk_usage(settings.directory.path).free < settings.bounds.disk_reserve_bytes:
-        raise Failure(
-            Reason.STORAGE_FULL,
-            f"{settings.name} has too little free on its data disk to keep a copy; free space "
-            "there, or ask another node",
-        )
     directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
     making = asyncio.ensure_future(call_in_thread(lambda: _make(store, directory), "copy"))
     try:
         while not (await asyncio.wait((making,), timeout=_QUIET_S))[0]:
             yield None
-        copy = making.result()
+        try:
+            copy = making.result()
+        except NotEnoughSpaceError as error:
+            text = f"{settings.name} cannot make a copy: {error}, or ask another node"
+            raise Failure(Reason.STORAGE_FULL, text) from None
         yield copy
         for file in copy.files:
             if file.fingerprint in known:
@@ -66,14 +69,45 @@ async def copy_state(
         making.add_done_callback(lambda _: _remove(directory))
 
 
-def remove_copies(settings: ClusterSettings) -> None:
-    """Removes all copies under way: they hold values that were erased meanwhile."""
+def list_copies(settings: ClusterSettings) -> set[Path]:
+    """The copies of the database for backups and Raft snapshots, under their final names."""
+    parents = settings.directory.outgoing, settings.directory.incoming
+    return {
+        parent / path.name.partition(".")[0]
+        for parent in parents
+        if parent.exists()
+        for path in parent.iterdir()
+    }
+
+
+def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
+    """Aborts the backups among these copies, except those that are still being made."""
     for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
-        shutil.rmtree(directory, ignore_errors=True)
+        if directory in copies:
+            _remove_tree(directory)
+
+
+def remove_copies_that_use_space(settings: ClusterSettings) -> None:
+    """Aborts the backups that keep tables which the database has dropped."""
+    for directory in list_copies(settings):
+        with suppress(FileNotFoundError):  # It has ended meanwhile.
+            if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_TABLE}")):
+                remove_copies(settings, [directory])
 
 
 def _make(store: StateStore, directory: Path) -> StateCopy:
-    head = store.copy(directory)
+    # Under another name, so that nothing removes it while RocksDB writes there.
+    unfinished = directory.with_suffix(".new")
+    try:
+        copy = _describe(unfinished, store.copy(unfinished))
+        unfinished.rename(directory)
+    except BaseException:
+        _remove_tree(unfinished)
+        raise
+    return copy
+
+
+def _describe(directory: Path, head: Head) -> StateCopy:
     files = [
         StateFile(path.name, path.stat().st_size, _fingerprint(path))
         # The tables first: a caller whose copy is broken off keeps those that it has whole.
@@ -94,22 +128,36 @@ def _fingerprint(path: Path) -> bytes:
 
 
 def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
-    try:
-        file = path.open("rb")
-    except FileNotFoundError:
-        raise Failure(
-            Reason.NOT_READY, "values were erased while they were copied; copy the state again"
-        ) from None
-    with file:
-        while size_bytes:
-            piece = file.read(min(size_bytes, limits.CHUNK_BYTES_MAX))
-            if not piece:
-                raise OSError(f"{path} ends {size_bytes} bytes early")
-            size_bytes -= len(piece)
-            yield piece
+    for offset in range(0, size_bytes, limits.CHUNK_BYTES_MAX):
+        piece_bytes = min(size_bytes - offset, limits.CHUNK_BYTES_MAX)
+        try:
+            # Not kept open: a stalled client would keep a removed file on the disk.
+            with path.open("rb") as file:
+                file.seek(offset)
+                piece = file.read(piece_bytes)
+        except FileNotFoundError:
+            raise Failure(
+                Reason.NOT_READY,
+                "the copy was aborted, because values were erased or the node's disk was about to "
+                "fill up; copy the state again",
+            ) from None
+        if len(piece) < piece_bytes:
+            raise OSError(f"{path} ends before byte {size_bytes}")
+        yield piece
 
 
 def _remove(directory: Path) -> None:
     # Freed blocks of gigabytes take the disk a while.
-    loop = asyncio.get_running_loop()
-    loop.run_in_executor(None, lambda: shutil.rmtree(directory, ignore_errors=True))
+    asyncio.get_running_loop().run_in_executor(None, _remove_tree, directory)
+
+
+def _remove_tree(directory: Path) -> None:
+    try:
+        # Another thread may remove it, too.
+        for path in directory.iterdir():
+            path.unlink(missing_ok=True)
+        directory.rmdir()
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        _log.warning("A copy for a backup was not removed", directory=str(directory), error=error)

@@ -13,7 +13,7 @@ from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse.core import codec, limits, marks
 from statehouse.core.errors import Failure, Reason
-from statehouse.core.model import Action
+from statehouse.core.model import Action, Kind
 from statehouse.node.monitoring.counts import Histogram
 from statehouse.storage.files.directory import TemporaryDirectory
 from statehouse.storage.state_store import StateStore
@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     from statehouse_cluster.interfaces import Status
     from statehouse_cluster.settings import ClusterSettings
 
-    from statehouse.core.model import Submission
+    from statehouse.core.model import Operation, Submission
 
 _FORGETTING: Final = (marks.ERASED, marks.REMOVED)
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
 _RENEW: Final = Action.RENEW.value
 
 
@@ -48,10 +49,18 @@ class NodeFiles:
 
     directory: the data directory; None: a temporary one, removed by `close`.
     now_us: UTC microseconds, used to stamp commits while this node leads.
+    reserve_bytes: the disk space to keep free; 0: the default for this disk.
     Raises IdentityRefused, StoreRefused or OSError.
     """
 
-    def __init__(self, directory: Path | None, name: str, *, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        directory: Path | None,
+        name: str,
+        *,
+        now_us: Callable[[], int],
+        reserve_bytes: int = 0,
+    ) -> None:
         self._home: TemporaryDirectory | None = None
         if directory is None:
             self._home = TemporaryDirectory()
@@ -62,7 +71,10 @@ class NodeFiles:
         _close_to_others(directory)
         try:
             self.directory.identify(name)
-            self.store = StateStore(self.directory.state, now_us=now_us)
+            self.reserve_bytes = reserve_bytes or reserve_bytes_of(directory)
+            self.store = StateStore(
+                self.directory.state, now_us=now_us, reserve_bytes=self.reserve_bytes
+            )
         except BaseException:
             self._release()
             raise
@@ -144,4 +156,12 @@ def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
         # that writes to the last byte ends.
         free_bytes = shutil.disk_usage(settings.directory.path).free
         return free_bytes >= settings.bounds.disk_reserve_bytes // 2
-    return all(one.agent_id == marks.RULES or one.key in _FORGETTING for one in operations)
+    return all(map(_frees_space, operations))
+
+
+def _frees_space(operation: Operation) -> bool:
+    """Rules, erasures and removals; and deleting a label or a cursor, which holds up retention."""
+    if operation.agent_id == marks.RULES or operation.key in _FORGETTING:
+        return True
+    pins_history = operation.agent_id == marks.CURSORS or operation.key.startswith(marks.LABEL)
+    return pins_history and operation.kind == _TOMBSTONE

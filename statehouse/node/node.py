@@ -25,6 +25,7 @@ from statehouse.node.endings import Endings
 from statehouse.node.erasing import Erasing
 from statehouse.node.monitoring.counts import Counts
 from statehouse.node.monitoring.faults import FaultLog
+from statehouse.node.reclaiming import Reclaiming
 from statehouse.node.retention import Retention
 from statehouse.node.waiting import (
     BarrierBatch,
@@ -111,7 +112,13 @@ class Node:
         """Starts the raft thread; `status` shows the node's progress."""
         self._enter(Event.JOINS if self._settings.join else Event.FORMS)
         self._consensus.start()
-        self._work = [start_work(one.run(), self.fail) for one in (self._erasing, self._retention)]
+        jobs = (
+            self._erasing.propose_steps(),
+            self._erasing.clear_disk(),
+            self._retention.run(),
+            Reclaiming(self._settings, self._store).run(),
+        )
+        self._work = [start_work(job, self.fail) for job in jobs]
 
     async def drain(self) -> None:
         """Refuses new calls and waits up to 3 s for commits under way."""
@@ -261,6 +268,10 @@ class Node:
     def leads(self) -> bool:
         return self.phase is Phase.SERVING and self._consensus.status().ready
 
+    def is_short_of_space(self) -> bool:
+        """Whether a member has less free disk space than its reserve; only a leader knows."""
+        return not all(member.has_room for member in self._consensus.status().members)
+
     def leader(self) -> LeaderHint | None:
         status = self._consensus.status()
         if status.leader is not None and status.leader.name == status.name and not status.ready:
@@ -299,8 +310,8 @@ class Node:
                 yield translation.add_step(step)
             await change
         finally:
-            # The change goes on without its caller: retrieve its exception, so nobody warns of it.
-            change.add_done_callback(lambda task: task.cancelled() or task.exception())
+            # The change goes on without its caller, who may never see its error.
+            change.add_done_callback(_log_failed_addition)
 
     async def remove_member(self, name: str) -> tuple[MemberFacts, ...]:
         self.require_leading()
@@ -373,9 +384,11 @@ class Node:
         if shortage and not all(is_urgent(one, self._settings) for one, _ in commits):
             if shortage.successor and (self._shifting is None or self._shifting.done()):
                 _log.warning("No room on this disk: handing the lead over", to=shortage.successor)
-                self._shifting = asyncio.ensure_future(self.transfer(shortage.successor))
                 # The next write tries again after a failure.
-                self._shifting.add_done_callback(lambda task: task.cancelled() or task.exception())
+                self._shifting = start_work(
+                    self.transfer(shortage.successor),
+                    lambda error: _log.warning("The leadership transfer failed", error=error),
+                )
             raise shortage.refusal()
 
     def _refusal(self, error: Exception) -> Exception:
@@ -395,3 +408,8 @@ class Node:
             f"{cause}; ask {leader.name} at {leader.address or 'an unknown address'}",
             leader=leader,
         )
+
+
+def _log_failed_addition(change: asyncio.Future[Any]) -> None:
+    if not change.cancelled() and (error := change.exception()) is not None:
+        _log.warning("Adding a member failed", error=error)

@@ -1,8 +1,8 @@
-"""Trims history while this node leads, and gives back the disk space on every node.
+"""Trims history while this node leads; reclaiming.py then frees the disk space.
 
 The leader proposes steps; core/apply/forgetting/trimming.py decides what each removes. All events
 are searched again and again, but only once there are half as many new ones as the last search left,
-or after a day.
+or after a day. While a member is short of disk space, they are searched every few seconds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from statehouse.core import limits
 from statehouse.core.errors import Failure
 from statehouse.core.model import Submission
 from statehouse.logs import Log
-from statehouse.node.waiting import call_in_thread
 
 if TYPE_CHECKING:
     from statehouse.core.apply.forgetting.trimmed import Sweep
@@ -37,16 +36,20 @@ _STEPS_APART: Final = 8
 Commits wait for it twice, at the leader and at a follower: for a quarter of the time at most.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
-_ROWS_RECLAIMED_MIN: Final = 50_000
-"""With fewer rows removed, the database frees their space when it merges files anyway."""
+_REST_WHEN_SHORT_US: Final = 15 * 1_000_000
+"""A full cluster has few new events, but versions age, and agents and labels are removed."""
 
 
-def is_due(sweep: Sweep, reachable: int, now_us: int) -> bool:
-    """Whether to search for what can be trimmed; reachable: the last event that is old enough."""
+def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False) -> bool:
+    """Whether to search for what can be trimmed.
+
+    reachable: the last event that is old enough. is_short: a member is short of disk space.
+    """
     if sweep.through:
         return True
     new = reachable - sweep.ended_through
-    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > _DAY_US
+    rest_us = _REST_WHEN_SHORT_US if is_short else _DAY_US
+    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > rest_us
 
 
 class Retention:
@@ -56,44 +59,32 @@ class Retention:
         self._node = node
         self._store = store
         self._endings = endings
-        self._reclaimed = 0
-        """The rows that had been removed when their space was last given back."""
         self._offset_s = math.inf
         """Between the wall clock and the monotonic one, when they were last compared."""
         self._rests_until_s = 0.0
 
     async def run(self) -> None:
         """Runs until cancelled."""
-        self._reclaimed = self._sweep().removed
         while True:
             if self._must_trim():
                 await self._step()
-                continue
-            sweep = self._sweep()
-            removed = sweep.removed - self._reclaimed
-            if not sweep.through and removed > max(_ROWS_RECLAIMED_MIN, sweep.kept):
-                self._reclaimed = sweep.removed
-                _log.info("Disk space is being given back", rows=removed)
-                await call_in_thread(self._store.reclaim, "retention")
-                _log.info("Disk space was given back", rows=removed)
-            await asyncio.sleep(_LOOK_S)
-
-    def _sweep(self) -> Sweep:
-        with self._store.view() as view:
-            return view.sweep
+            else:
+                await asyncio.sleep(_LOOK_S)
 
     def _must_trim(self) -> bool:
         head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()
         before_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
         if self._offset_s > before_s + _JUMP_S:
             self._rests_until_s = now_s + _REST_AFTER_JUMP_S
+            if head.rules:
+                _log.warning("The clock jumped ahead: this node trims nothing for an hour")
         if now_s < self._rests_until_s:
             return False
         if not head.rules or head.erasures or not self._node.leads():
             return False
         with self._store.view() as view:
             reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)
-            due = is_due(view.sweep, reachable, now_us)
+            due = is_due(view.sweep, reachable, now_us, is_short=self._node.is_short_of_space())
         # A clock that is ahead, or was, would trim what is still to be kept.
         return due and not self._endings.fault()
 

@@ -17,9 +17,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
+import shutil
 from itertools import islice
 from threading import Lock
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rocksdict import (
     AccessType,
@@ -31,6 +33,7 @@ from rocksdict import (
 )
 
 from statehouse.core.keys import Table
+from statehouse.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse.storage import options
 from statehouse.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused
 
@@ -48,11 +51,25 @@ _BATCH_ROWS = 6
 _SMALL_ROWS = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
 _LARGE_ROW_BYTES = 16 * 1024
+_PURGE_BYTES = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
 _FLUSHING = "rocksdb.num-immutable-mem-table"
+# The lines of the property rocksdb.sstables. `live_files` does not tell the table of a file.
+_LEVEL_LINE = re.compile(r"--- level (\d+) ---.*")
+_FILE_LINE = re.compile(r" (\d+):(\d+)\[.*?\]\['([0-9A-F]*)' .*? \.\. '([0-9A-F]*)' .*")
 
 
 WRITTEN_BY_READERS = "rocksdict-config.json"
 """A file that rocksdict writes anew at every open, also of a database that is only read."""
+
+
+class TableFile(NamedTuple):
+    """An SST file of the current state, with its smallest and largest key."""
+
+    number: int
+    level: int
+    size_bytes: int
+    first: bytes
+    last: bytes
 
 
 class Database:
@@ -68,20 +85,22 @@ class Database:
         create: bool = False,
         read_only: bool = False,
         add_tables: bool = False,
+        reserve_bytes: int = DISK_RESERVE_BYTES_MIN,
     ) -> None:
         """Opens or creates the database in `path`. Raises StoreRefused.
 
         read_only: changes no file, not even leftovers that RocksDB would remove, and opens the META
         and EVENTS tables only, which all formats have. add_tables: creates those that an earlier
-        format lacks.
+        format lacks. reserve_bytes: the disk space that a compaction can count on.
         """
         self.path = path
+        self.sizes = options.Sizes.within(reserve_bytes)
         tables = (Table.META, Table.EVENTS) if read_only else tuple(Table)
         try:
             self._db = Rdict(
                 str(path),
                 options.database(create, create_tables=create or add_tables),
-                {table.name: options.table(table) for table in tables},
+                {table.name: options.table(table, self.sizes) for table in tables},
                 AccessType.read_only(False) if read_only else AccessType.read_write(),
             )
             self._tables = [self._db.get_column_family(t.name) for t in tables]
@@ -162,27 +181,14 @@ class Database:
         except Exception as error:
             raise self._failed("write", error) from error
 
-    def rewrite(self, table: Table, prefix: bytes) -> None:
-        """Rewrites the files with rows of this prefix: what was overwritten there is gone.
-
-        Takes long; call it in a thread of its own.
-        """
-        options = CompactOptions()
-        options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
+    def flush(self) -> None:
+        """As `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
+        self.sync()
         try:
-            for column in self._tables:
-                column.flush(wait=True)
-            self._tables[table].compact_range(prefix, prefix + b"\xff", options)
+            for table in (self._db, *self._tables):
+                table.flush(wait=True)
         except Exception as error:
-            raise self._failed("compact", error) from error
-
-    def old_files(self) -> set[Path]:
-        """The files without anything of the present state; they go when no reader needs them."""
-        found = set(self.path.glob("*.sst"))
-        try:
-            return found - {self.path / file["name"].strip("/") for file in self._db.live_files()}
-        except Exception as error:
-            raise self._failed("read", error) from error
+            raise self._failed("write", error) from error
 
     def is_flushing(self) -> bool:
         try:
@@ -196,6 +202,87 @@ class Database:
             Checkpoint(self._db).create_checkpoint(str(directory))
         except Exception as error:
             raise self._failed("copy", error) from error
+
+    # -- Files; compaction.py uses these
+
+    def compact_range(self, table: Table, first: bytes, last: bytes) -> None:
+        """Merges the files with keys in this range. Takes long, and does not report failure."""
+        how = CompactOptions()
+        how.set_exclusive_manual_compaction(True)
+        how.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        try:
+            self._tables[table].compact_range(first, last, how)
+        except Exception as error:
+            raise self._failed("compact", error) from error
+
+    def background_error_count(self) -> int:
+        """How many flushes and compactions have failed since the database was opened."""
+        return int(self._property(self._db, "background-errors"))
+
+    def base_level(self, table: Table) -> int:
+        """The level into which level 0 is compacted."""
+        return int(self._property(self._tables[table], "base-level"))
+
+    def table_files(self, table: Table) -> list[TableFile]:
+        files, level = [], 0
+        for line in self._property(self._tables[table], "sstables").splitlines():
+            if heading := _LEVEL_LINE.fullmatch(line):
+                level = int(heading[1])
+            elif file := _FILE_LINE.fullmatch(line):
+                first, last = bytes.fromhex(file[3]), bytes.fromhex(file[4])
+                files.append(TableFile(int(file[1]), level, int(file[2]), first, last))
+            else:
+                # An overlooked file could keep an erased value.
+                raise self._failed("read", ValueError("its list of files has an unknown format"))
+        return files
+
+    def wal_files(self) -> dict[Path, int]:
+        """The files of the write-ahead log that are not empty, with their sizes in bytes."""
+        return {path: size for path, size in self._file_sizes("*.log").items() if size}
+
+    def size_bytes(self) -> int:
+        """The size of all files, obsolete ones included."""
+        return sum(self._file_sizes("*").values())
+
+    def obsolete_files(self) -> set[Path]:
+        """SST files outside the current state: replaced but not deleted yet, or being written."""
+        found = set(self.path.glob("*.sst"))
+        try:
+            return found - {self.path / file["name"].strip("/") for file in self._db.live_files()}
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def purge_obsolete_files(self) -> None:
+        """Deletes the replaced files that no reader uses any more.
+
+        If a `get` was the last user of a file, RocksDB deletes it only after its next flush, which
+        an idle node never has. So this flushes a tombstone in the default table, which is unused.
+        """
+        if self._property(self._db, "obsolete-sst-files-size") == "0":
+            return
+        if shutil.disk_usage(self.path).free < _PURGE_BYTES:
+            return
+        try:
+            self._db.delete(b"")
+            self._db.flush(wait=True)
+        except Exception as error:
+            raise self._failed("write", error) from error
+
+    def _file_sizes(self, pattern: str) -> dict[Path, int]:
+        sizes = {}
+        for path in self.path.glob(pattern):
+            with contextlib.suppress(FileNotFoundError):  # RocksDB deleted it meanwhile.
+                sizes[path] = path.stat().st_size
+        return sizes
+
+    def _property(self, table: Rdict, name: str) -> str:
+        try:
+            value = table.property_value(f"rocksdb.{name}")
+        except Exception as error:
+            raise self._failed("read", error) from error
+        if value is None:
+            raise self._failed("read", LookupError(f"RocksDB has no property {name}"))
+        return value
 
     # -- Reading
 

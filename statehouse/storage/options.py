@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rocksdict import (
     BlockBasedIndexType,
     BlockBasedOptions,
@@ -25,6 +27,10 @@ _METADATA_BLOCK_BYTES = 4 * 1024
 _OPEN_FILES = 512
 _MANIFEST_BYTES = 1024 * 1024  # manifest.py reads all of it at every open
 _LOG_FILE_BYTES = 1024 * 1024
+_COMPACTION_BYTES_MIN = 16 * 1024 * 1024
+_COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
+_FILE_BYTES_MAX = 64 * 1024 * 1024
+_BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
 
 # Tables that are scanned, or asked only for existing rows: filters would be useless.
 _NEVER_MISSED = (
@@ -37,6 +43,24 @@ _NEVER_MISSED = (
     Table.CAUSES,
     Table.PINS,
 )
+
+
+class Sizes(NamedTuple):
+    """Limits that let each compaction fit into the disk reserve.
+
+    With RocksDB's defaults, one compaction may write 1.6 GB before it deletes anything.
+    """
+
+    compaction_bytes: int
+    file_bytes: int
+    base_level_bytes: int
+    """Of the level below level 0, which is often compacted as a whole."""
+
+    @classmethod
+    def within(cls, reserve_bytes: int) -> Sizes:
+        size_bytes = min(max(reserve_bytes // 4, _COMPACTION_BYTES_MIN), _COMPACTION_BYTES_MAX)
+        file_bytes = min(size_bytes // 4, _FILE_BYTES_MAX)
+        return cls(size_bytes, file_bytes, min(size_bytes, _BASE_LEVEL_BYTES_MAX))
 
 
 def database(create: bool, *, create_tables: bool) -> Options:
@@ -75,12 +99,15 @@ _cache = Cache.new_hyper_clock_cache(_CACHE_BYTES, 0)
 _row_cache = Cache(_ROW_CACHE_BYTES)
 
 
-def table(which: Table) -> Options:
+def table(which: Table, sizes: Sizes) -> Options:
     options = Options(raw_mode=True)
     options.set_block_based_table_factory(_block_options(which))
     options.set_write_buffer_size(_TABLE_WRITE_BUFFER_BYTES)
     options.set_compression_type(DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_compaction_bytes(sizes.compaction_bytes)
+    options.set_target_file_size_base(sizes.file_bytes)
+    options.set_max_bytes_for_level_base(sizes.base_level_bytes)
     if which is Table.TIMES:
         # Rows arrive in order: level compaction would only move its small files, never merge them.
         options.set_compaction_style(DBCompactionStyle.universal())

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import shutil
 import time
+from contextlib import contextmanager
+from functools import partial
 from secrets import token_bytes
 from threading import Lock
 from typing import TYPE_CHECKING
@@ -16,14 +18,17 @@ from typing import TYPE_CHECKING
 import msgspec
 from statehouse_cluster.interfaces import Position, SnapshotRefused
 
-from statehouse.core import codec, levels
+from statehouse.core import codec, levels, limits
 from statehouse.core.apply.engine import Engine, batches
-from statehouse.core.apply.forgetting import erasing, trimmed
+from statehouse.core.apply.forgetting import trimmed
 from statehouse.core.codec import Group, Head, State
 from statehouse.core.errors import InvariantViolation
 from statehouse.core.keys import META_CONFIGURATION, META_STATE, Table
 from statehouse.core.marks.access import Access
+from statehouse.storage import compaction
+from statehouse.storage.agents.erasures import erased_prefixes
 from statehouse.storage.agents.gaps import Gaps
+from statehouse.storage.compaction import KeyRange
 from statehouse.storage.files.directory import StoreDirectory, sync_tree
 from statehouse.storage.files.migration import migrate
 from statehouse.storage.files.opening import make_database, open_database, read_state
@@ -31,30 +36,32 @@ from statehouse.storage.table_rows import EngineView, StoreFailed, StoreRefused
 from statehouse.storage.views import StateView
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from statehouse_cluster.interfaces import Entry
 
     from statehouse.core.model import Answer, Origin
     from statehouse.core.view import LeaseChange
+    from statehouse.storage.database import Database
     from statehouse.storage.proofs.proving import Proven
 
 _TRIMMED_TABLES = (
-    Table.EVENTS,
     Table.RECORDS,
+    Table.EVENTS,
     Table.AGENT_EVENTS,
-    Table.TIMES,
     Table.RUNS,
     Table.CAUSES,
     Table.RECEIPTS,
     Table.RECEIPT_GROUPS,
     Table.SESSIONS,
     Table.PINS,
+    Table.TIMES,
 )
+"""Those that free the most space come first."""
 _FLUSH_PAUSE_S = 0.02
-_CLEARED_AGENTS_MAX = 32
-"""With more, the whole table is rewritten at once."""
+_ERASED_RANGES_MAX = 256
+"""With more, the whole table is compacted."""
 
 
 class StateStore:
@@ -69,11 +76,14 @@ class StateStore:
         *,
         now_us: Callable[[], int],
         random_bytes: Callable[[int], bytes] = token_bytes,
+        reserve_bytes: int = limits.DISK_RESERVE_BYTES_MIN,
     ) -> None:
         """Opens or creates the store in `directory`. Raises StoreRefused.
 
-        now_us: UTC microseconds, to stamp the groups of this node.
+        now_us: UTC microseconds, to stamp the groups of this node. reserve_bytes: the disk space
+        that a compaction can count on.
         """
+        self._reserve_bytes = reserve_bytes
         self._random_bytes = random_bytes
         self._directory = StoreDirectory(directory)
         self._now_us = now_us
@@ -89,7 +99,7 @@ class StateStore:
             migrate(self._directory.database, self._directory.durable_index)
             self._directory.mark_migrated()
         self._database, self._state, self._configuration = open_database(
-            self._directory.database, self._directory.durable_index
+            self._directory.database, self._directory.durable_index, reserve_bytes
         )
         self._engine_view = EngineView(self._database, self._state.head)
         self._gaps = Gaps(self._state.head.commit_ts)
@@ -97,6 +107,8 @@ class StateStore:
         self._access = Access()
         self.trimming_s = 0.0
         """How long the last step of trimming took."""
+        self.trimmed_bytes = 0
+        """About how much was trimmed since the store was opened, before compression."""
 
     def on_failure(self, call: Callable[[StoreFailed], None]) -> None:
         """Sets a function to call with each failure of the database, also of reads.
@@ -142,19 +154,88 @@ class StateStore:
         return self._access
 
     def copy(self, directory: Path) -> Head:
-        """Copies the state in use to the new `directory`, in seconds; returns where it ends."""
-        with self._swap:
-            database = self._database
-            database.retain()
-        try:
+        """Copies the state in use to the new `directory`, in seconds; returns where it ends.
+
+        Raises NotEnoughSpaceError if the disk cannot take the rows that are only in memory.
+        """
+        with self._retained() as database:
+            compaction.require_space(database, sum(database.wal_files().values()))
             # The checkpoint would flush what is in memory, and block the interpreter meanwhile.
             database.begin_flush()
             while database.is_flushing():
                 time.sleep(_FLUSH_PAUSE_S)
             database.checkpoint(directory)
+        return read_state(directory)[0].head
+
+    @contextmanager
+    def _retained(self) -> Iterator[Database]:
+        """The database in use; it stays open even if a snapshot replaces it."""
+        with self._swap:
+            database = self._database
+            database.retain()
+        try:
+            yield database
         finally:
             database.release()
-        return read_state(directory)[0].head
+
+    # -- Removing erased and trimmed rows from the disk; any thread
+
+    @property
+    def database_path(self) -> Path:
+        """The database in use; it changes when a snapshot is installed."""
+        return self._database.path
+
+    @property
+    def erased_through(self) -> int:
+        """The commit_ts of the last erasure whose values are in no file of this node."""
+        return self._directory.erased_through
+
+    def size_bytes(self) -> int:
+        """The size of the files of the database in use."""
+        return self._database.size_bytes()
+
+    def compact_erased(self, after: int) -> set[Path]:
+        """Compacts the ranges of the completed erasures after this commit_ts; takes long.
+
+        Returns the files that may hold erased values until they are deleted: see `still_on_disk`.
+        Raises CompactionError.
+        """
+        with self._retained() as database:
+            prefixes = erased_prefixes(database, after)
+            ranges = [KeyRange.of_prefix(prefix) for prefix in sorted(prefixes)]
+            logs = set(database.wal_files())
+            compaction.flush(database)
+            few_ranges = ranges if len(ranges) <= _ERASED_RANGES_MAX else None
+            compaction.compact(database, Table.RECORDS, few_ranges)
+            return logs | database.obsolete_files() | self._directory.others
+
+    def compact_trimmed(self) -> set[Path]:
+        """As `compact_erased`, for all rows that retention has trimmed."""
+        with self._retained() as database:
+            compaction.flush(database)
+            for table in _TRIMMED_TABLES:
+                compaction.compact(database, table)
+            return database.obsolete_files()
+
+    def purge_obsolete_files(self) -> None:
+        """Deletes the replaced files that no reader uses any more."""
+        with self._retained() as database:
+            database.purge_obsolete_files()
+
+    def still_on_disk(self, files: set[Path]) -> set[Path]:
+        """Returns those of the files from a compaction that are yet to be deleted."""
+        with self._retained() as database:
+            database.purge_obsolete_files()
+            # A file that was being written then is part of the state now.
+            obsolete = database.obsolete_files() | set(database.wal_files())
+            return files & (obsolete | self._directory.others)
+
+    def mark_erased(self, commit_ts: int, database_path: Path) -> bool:
+        """Notes that the values of erasures up to this one are in no file of this node.
+
+        Returns False, and notes nothing, if the database that was cleared is no longer in use.
+        """
+        return self._directory.mark_erased(commit_ts, database_path)
 
     # -- For consensus
 
@@ -224,6 +305,7 @@ class StateStore:
         self._state = state
         if configuration is not None:
             self._configuration = configuration
+        self.trimmed_bytes += engine.trimmed_bytes
         if leases:
             self._on_leases(leases)
         if entries and entries[0][1].trims:
@@ -235,49 +317,6 @@ class StateStore:
         index = self._state.index
         self._database.sync()
         self._directory.mark_durable(index)
-
-    @property
-    def erased_through(self) -> int:
-        """The commit_ts of the last erasure whose values are in no file of this node."""
-        return self._directory.erased_through
-
-    def clear_erased(self) -> Path:
-        """Removes the values of completed erasures from the database's files; takes long.
-
-        Returns which database that was: a snapshot may replace it meanwhile.
-        """
-        database = self._database
-        database.retain()
-        try:
-            start = erasing.done_key(self.erased_through + 1)
-            agents = {row for _, row in database.forward(Table.ERASURES, start, start[:1])}
-            for agent in agents if len(agents) <= _CLEARED_AGENTS_MAX else [b""]:
-                database.rewrite(Table.RECORDS, agent)
-        finally:
-            database.release()
-        return database.path
-
-    def old_files(self) -> set[Path]:
-        """What the present state no longer needs, and readers still have open."""
-        with self._swap:
-            return self._database.old_files() | self._directory.others
-
-    def mark_erased(self, commit_ts: int, cleared: Path) -> bool:
-        """Notes that the values of erasures up to this one are in no file of this node.
-
-        Returns False, and notes nothing, if the database that was cleared is no longer in use.
-        """
-        return self._directory.mark_erased(commit_ts, cleared)
-
-    def reclaim(self) -> None:
-        """Gives back the disk space of rows that were trimmed; takes long."""
-        database = self._database
-        database.retain()
-        try:
-            for table in _TRIMMED_TABLES:
-                database.rewrite(table, b"")
-        finally:
-            database.release()
 
     def prepare_checkpoint(self) -> bool:
         """Flushes memory to disk in the background; returns whether it is done.
@@ -309,9 +348,11 @@ class StateStore:
         _sync_copy(directory)
         moved = self._directory.move_in(directory)
         try:
-            database, state, configuration = open_database(moved, self._state.index)
+            database, state, configuration = open_database(
+                moved, self._state.index, self._reserve_bytes
+            )
         except StoreRefused as error:
-            shutil.rmtree(moved, ignore_errors=True)
+            _remove_database(moved, self._on_failure)
             raise SnapshotRefused(str(error)) from error
         database.sync()
         self._directory.switch(state.index)
@@ -322,7 +363,7 @@ class StateStore:
             self._gaps = Gaps(state.head.commit_ts)
             self._proven = set()
             self._state, self._configuration = state, configuration
-        old.on_close(lambda: shutil.rmtree(old.path, ignore_errors=True))
+        old.on_close(partial(_remove_database, old.path, self._on_failure))
         old.release()
 
     def close(self) -> None:
@@ -332,6 +373,14 @@ class StateStore:
         self._closed = True
         self.sync()
         self._database.release()
+
+
+def _remove_database(path: Path, on_failure: Callable[[StoreFailed], None]) -> None:
+    try:
+        shutil.rmtree(path)
+    except OSError as error:
+        # It may hold erased values. The next start removes it.
+        on_failure(StoreFailed(f"cannot remove {path}: {error}; this node stops"))
 
 
 def _sync_copy(directory: Path) -> None:

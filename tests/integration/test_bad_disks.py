@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -19,10 +18,9 @@ from statehouse import (
     StorageFullError,
     TransactionAbortedError,
 )
-from tests.chaos.needs import needs
 from tests.helpers import markdown, members
-from tests.helpers.lone_daemon import DAEMON, running
 from tests.helpers.machines import section
+from tests.helpers.small_disk import fill, small_disk_node
 from tests.helpers.waiting import eventually
 
 WAIT_S = 60
@@ -161,13 +159,6 @@ def write_at_last(client, agent_id):
     eventually(commit, timeout_s=WAIT_S)
 
 
-def fill(path, size):
-    with path.open("wb") as file, contextlib.suppress(OSError):
-        for _ in range(size // MIB):
-            file.write(bytes(MIB))
-            file.flush()
-
-
 def test_a_start_and_a_stop_on_a_full_disk_say_that_it_is_full(tmp_path, agent_id):
     with small_disk_node(tmp_path, mib=128) as (address, disk):
         with Statehouse(address, timeout=WAIT_S) as client:
@@ -176,18 +167,3 @@ def test_a_start_and_a_stop_on_a_full_disk_say_that_it_is_full(tmp_path, agent_i
     said = (tmp_path / "log").read_text()
     assert "No space left on device" in said
     assert "remove this member" not in said
-
-
-@contextlib.contextmanager
-def small_disk_node(tmp_path, *, mib):
-    """A node alone whose data lies on a small disk of its own, mounted for its process only."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'
-    isolated = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, str(disk)]
-    if subprocess.run([*isolated, "true"], capture_output=True).returncode != 0:
-        needs("it lets nobody mount a disk in a namespace of its own")
-    command = [*isolated, *DAEMON, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
-    command += ["--disk-reserve-mib", "64"]
-    with running(command, tmp_path / "log") as (process, address):
-        yield address, Path(f"/proc/{process.pid}/root{disk}")

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 _EXPIRE = Action.EXPIRE.value
+_EVENT_BYTES = 200
+"""About what a small event takes, with its index rows."""
 _GROUPS_EXPIRED_MAX = limits.RECEIPT_GROUPS_EXPIRED_MAX
 
 
@@ -82,6 +84,8 @@ class Engine:
         self._erasing: set[bytes] = set()
         """The agents whose erasure this apply has begun."""
         self._trimmed = head.trimmed
+        self.trimmed_bytes = 0
+        """The size of the rows that this apply has trimmed, before compression; an estimate."""
         self._sweep: Sweep | None = None
         """How far trimming has come, if this apply changes it."""
         self._forgotten: tuple[list[Put], list[Delete]] = ([], [])
@@ -336,6 +340,7 @@ class Engine:
         step.run()
         self._forgotten = [(*place, row) for place, row in step.puts.items()], list(step.deletes)
         self._sweep, self._trimmed = step.sweep, max(self._trimmed, step.through)
+        self.trimmed_bytes += step.trimmed.size_bytes + step.trimmed.events * _EVENT_BYTES
 
     # -- What ends by itself
 

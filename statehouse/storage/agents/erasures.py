@@ -5,14 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse.core import codec, marks
+from statehouse.core.apply.forgetting.erasing import done_key
 from statehouse.core.keys import (
     PLACE_BYTES,
     Table,
     agent_of,
+    number_of,
+    record_key,
     record_place,
     terminated,
 )
 from statehouse.storage.agents.lineage import next_removal
+from statehouse.storage.table_rows import RowLost
 
 if TYPE_CHECKING:
     from statehouse.storage.table_rows import Rows
@@ -65,6 +69,18 @@ class Erasures:
                 for key, row in self._rows.forward(Table.RECORDS, inside, inside)
             ]
         return self._known[agent]
+
+
+def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
+    """Returns what the keys of the records start with that erasures after this commit changed."""
+    prefixes, start = set(), done_key(after + 1)
+    for key, agent in rows.forward(Table.ERASURES, start, start[:1]):
+        place = record_key(agent + _ERASURE, number_of(key))
+        found = rows.first(Table.RECORDS, place)
+        if found is None or found[0][:-8] != place[:-8]:
+            raise RowLost(f"the erasure of commit_ts {number_of(key)} has no record")
+        prefixes.add(agent + marks.erasure_of(codec.record_value(found[1])).stored_prefix)
+    return prefixes
 
 
 def _erasure(commit_ts: int, value: bytes) -> _Erasure:

@@ -16,6 +16,7 @@ from statehouse.core.codec import (
     State,
 )
 from statehouse.core.keys import META_CONFIGURATION, META_FORMAT, META_STATE, Table, number_of
+from statehouse.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse.storage.database import WRITTEN_BY_READERS, Database
 from statehouse.storage.files.directory import StoreDirectory, database_in_use
 from statehouse.storage.files.manifest import manifest_is_whole
@@ -48,13 +49,16 @@ def make_database(directory: StoreDirectory) -> None:
     directory.mark_ready()
 
 
-def open_database(path: Path, least_index: int) -> tuple[Database, State, bytes]:
+def open_database(
+    path: Path, least_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
+) -> tuple[Database, State, bytes]:
     """Opens a database and reads its position and configuration. Raises StoreRefused.
 
-    least_index: the applied index that it must have; with less it has lost data.
+    least_index: the applied index that it must have; with less it has lost data. reserve_bytes:
+    as for `Database`.
     """
     check_files(path, least_index)
-    database = Database(path)
+    database = Database(path, reserve_bytes=reserve_bytes)
     try:
         return database, *_read(database, least_index)
     except StoreRefused:

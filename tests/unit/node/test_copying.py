@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from hashlib import sha256
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
-from statehouse.node.copying import remove_copies
+from statehouse.node.copying import list_copies, remove_copies
 from tests.helpers.served_node import end_of, run, serving
 
 
@@ -47,6 +49,22 @@ def test_a_copy_is_whole_and_leaves_out_what_is_known(tmp_path):
     run(scenario)
 
 
+def test_a_node_below_its_reserve_gives_a_copy(tmp_path, monkeypatch):
+    async def scenario():
+        async with serving(tmp_path) as node:
+            await node.commit(("a", "k", "1"))
+            settings = node.node._settings
+            full = replace(settings, bounds=replace(settings.bounds, disk_reserve_bytes=2**62))
+            monkeypatch.setattr(node.node, "_settings", full)
+            copy, _ = unpacked(await node.call("cluster", "CopyState"))
+            assert copy.commit_ts == 1
+            monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
+            assert (await node.refused("cluster", "CopyState")).reason == "REASON_STORAGE_FULL"
+            await no_copies(tmp_path)
+
+    run(scenario)
+
+
 def test_a_copy_ends_when_its_reader_goes_or_values_are_erased(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -60,7 +78,7 @@ def test_a_copy_ends_when_its_reader_goes_or_values_are_erased(tmp_path):
                 if end == "the reader":
                     stream.cancel()
                 else:
-                    remove_copies(node.node._settings)
+                    remove_copies(node.node._settings, list_copies(node.node._settings))
                     with pytest.raises(grpc.aio.AioRpcError, match="values were erased"):
                         await end_of(stream)
                 await no_copies(tmp_path)

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
+from contextlib import suppress
 from types import SimpleNamespace
 
+import pytest
 from statehouse_cluster.interfaces import Entry, Position
 
+from statehouse.core.keys import Table
 from statehouse.core.marks import Erasure
 from statehouse.node.erasing import Erasing
 from statehouse.node.waiting import start_work
+from statehouse.storage.compaction import CompactionError, NotEnoughSpaceError
+from statehouse.storage.database import Database
 from statehouse.storage.state_store import StateStore
+from tests.helpers.waiting import eventually
 from tests.oracle.writing import START_US, Writer, mark, write
 
 
@@ -60,6 +68,137 @@ def test_a_disk_is_not_called_clear_while_readers_keep_old_files(tmp_path, monke
     store.close()
 
 
+class Follower:
+    """A store and its erasing job, which the test advances step by step."""
+
+    def __init__(self, directory):
+        self.directory, self.writer, self.log_first_index = directory, Writer(), 99
+        self.start()
+
+    def start(self):
+        self.store = StateStore(self.directory / "state", now_us=lambda: START_US)
+        consensus = SimpleNamespace(forget_log=lambda _index: None, status=lambda: self)
+        self.advance = Erasing(None, _settings(self.directory), self.store, consensus)._advance
+
+    def apply(self, operation):
+        position = Position(self.store.position().index + 1, 1)
+        group = self.store.group([self.writer.submit(operation)])
+        self.store.apply([Entry(*position, group)], position, None)
+
+    def write_secret(self, key):
+        """Writes a random value to a table file, and returns it."""
+        secret = os.urandom(24).hex().encode()
+        self.apply(write(key, b'"%b"' % secret))
+        self.store._database.flush()
+        return secret
+
+    def erase(self, **scope):
+        self.apply(mark(Erasure(**scope)))
+        commit_ts = self.store.head.commit_ts
+        self.apply(write("other"))
+        return commit_ts
+
+    def holds(self, secret):
+        # Compression may replace a few characters by a reference.
+        parts = secret[:16], secret[16:32], secret[32:]
+        for path in self.directory.rglob("*.*"):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                if any(part in path.read_bytes() for part in parts):
+                    return True
+        return False
+
+    def confirm(self, commit_ts):
+        """Advances until it confirms; RocksDB deletes files in the background."""
+        eventually(lambda: self.advance() or self.store.erased_through == commit_ts)
+
+
+@pytest.fixture
+def follower(tmp_path):
+    follower = Follower(tmp_path)
+    yield follower
+    follower.store.close()
+
+
+@pytest.mark.parametrize("scope", [{"key": "k\0"}, {"prefix": "k"}, {"prefix": "k\0"}, {}])
+def test_erased_value_is_in_no_file(follower, scope):
+    secret = follower.write_secret("k\0")
+    assert follower.holds(secret)
+    commit_ts = follower.erase(**scope)
+    follower.confirm(commit_ts)
+    assert not follower.holds(secret)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("error", [CompactionError, NotEnoughSpaceError])
+def test_erasure_is_not_confirmed_until_a_compaction_succeeds(
+    follower, monkeypatch, error, restarts
+):
+    secret = follower.write_secret("k")
+    commit_ts = follower.erase(key="k")
+    with monkeypatch.context() as patch:
+        if error is CompactionError:
+            patch.setattr(Database, "compact_range", lambda *_: None)
+        else:
+            patch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=2**20))
+        with pytest.raises(error):
+            follower.advance()
+    assert not follower.store.erased_through
+    if restarts:
+        follower.store.close()
+        follower.start()
+    follower.confirm(commit_ts)
+    assert not follower.holds(secret)
+
+
+def test_a_reader_delays_confirmations_but_not_later_erasures(follower):
+    first = follower.write_secret("k")
+    reader = follower.store._database.forward(Table.RECORDS, b"", b"")
+    next(reader)
+    follower.erase(key="k")
+    follower.advance()
+    second = follower.write_secret("l")
+    commit_ts = follower.erase(key="l")
+    follower.advance()
+    eventually(lambda: not follower.holds(second))
+    assert follower.holds(first)
+    assert not follower.store.erased_through
+    reader.close()
+    follower.confirm(commit_ts)
+    assert not follower.holds(first)
+
+
+@pytest.mark.parametrize("name", ["outgoing/7-1-0a", "incoming/1", "outgoing/copy-0a.new"])
+def test_erasure_waits_for_snapshots_and_unfinished_backups(follower, tmp_path, name):
+    secret, copy = follower.write_secret("k"), tmp_path / name
+    copy.parent.mkdir()
+    follower.store.copy(copy)
+    commit_ts = follower.erase(key="k")
+    follower.advance()
+    assert follower.holds(secret)
+    assert not follower.store.erased_through
+    if copy.suffix:
+        copy.rename(copy.with_suffix(""))  # The backup's copy is complete, and can be removed.
+    else:
+        shutil.rmtree(copy)
+    follower.confirm(commit_ts)
+    assert not follower.holds(secret)
+
+
+def test_erasure_waits_for_the_journal(follower):
+    follower.write_secret("k")
+    commit_ts = follower.erase(key="k")
+    follower.log_first_index = follower.store.head.erased[1]
+    follower.advance()
+    assert not follower.store.erased_through
+    follower.log_first_index += 1
+    follower.confirm(commit_ts)
+
+
+def _settings(folder):
+    paths = SimpleNamespace(outgoing=folder / "outgoing", incoming=folder / "incoming")
+    return SimpleNamespace(directory=paths)
+
+
 async def _clear_while_a_copy_arrives(store, copy):
     """Returns the databases that were cleared until the node called its disk clear."""
     cleared, answers = [], [TimeoutError, store.install]
@@ -71,11 +210,11 @@ async def _clear_while_a_copy_arrives(store, copy):
         if copy.exists():
             answer(copy)
 
-    def clear_erased(clear=store.clear_erased):
-        cleared.append(store._database.path.name)
-        return clear()
+    def compact_erased(after, compact=store.compact_erased):
+        cleared.append(store.database_path.name)
+        return compact(after)
 
-    store.clear_erased = clear_erased
+    store.compact_erased = compact_erased
     erasing, faults = _erasing(store, copy.parent, forget_log)
     await _until_clear(store, faults)
     erasing.cancel()
@@ -88,10 +227,9 @@ def _erasing(store, folder, forget_log):
     consensus = SimpleNamespace(
         forget_log=forget_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
-    settings = SimpleNamespace(directory=SimpleNamespace(outgoing=folder))
     node = SimpleNamespace(leads=lambda: False, fail=faults.append)
-    erasing = Erasing(node, settings, store, consensus)
-    return start_work(erasing.run(), node.fail), faults
+    erasing = Erasing(node, _settings(folder), store, consensus)
+    return start_work(erasing.clear_disk(), node.fail), faults
 
 
 async def _until_clear(store, faults):

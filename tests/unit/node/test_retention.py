@@ -12,8 +12,8 @@ from statehouse.core import codec, limits
 from statehouse.core.apply.forgetting.trimmed import Sweep
 from statehouse.core.marks import Rule
 from statehouse.core.model import Committed
-from statehouse.node import retention
-from tests.helpers.served_node import Refusal, rule, serving
+from statehouse.node import reclaiming, retention
+from tests.helpers.served_node import Refusal, cursor, label, rule, serving
 from tests.oracle.writing import Writer, mark, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
@@ -33,13 +33,21 @@ def test_a_search_begins_when_it_is_worth_it(sweep, reachable, now_us, due):
     assert retention.is_due(sweep, reachable, now_us) == due
 
 
+def test_a_full_cluster_searches_again_without_new_events():
+    sweep = Sweep(kept=100, ended_through=500, ended_at_us=1)
+    assert not retention.is_due(sweep, 500, 60_000_000)
+    assert retention.is_due(sweep, 500, 60_000_000, is_short=True)
+    assert not retention.is_due(sweep, 500, 1_000_000, is_short=True)
+
+
 def test_a_running_node_trims_and_gives_the_space_back(tmp_path, monkeypatch):
     asyncio.run(_trim_on_a_running_node(tmp_path, monkeypatch))
 
 
 async def _trim_on_a_running_node(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_LOOK_S", 0.01)
-    monkeypatch.setattr(retention, "_ROWS_RECLAIMED_MIN", 10)
+    monkeypatch.setattr(reclaiming, "_LOOK_S", 0.01)
+    monkeypatch.setattr(reclaiming, "is_due", lambda *_, **__: True)
     monkeypatch.setattr(retention, "_REST_AFTER_JUMP_S", 0.0)
     ahead_us = 0
 
@@ -49,13 +57,14 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
     async with serving(tmp_path, now_us=now_us) as served:
         store = served.node._store
         reclaimed = asyncio.Event()
-        loop, reclaim = asyncio.get_running_loop(), store.reclaim
+        loop, reclaim = asyncio.get_running_loop(), store.compact_trimmed
 
         def reclaim_and_tell():
-            reclaim()
+            files = reclaim()
             loop.call_soon_threadsafe(reclaimed.set)
+            return files
 
-        monkeypatch.setattr(store, "reclaim", reclaim_and_tell)
+        monkeypatch.setattr(store, "compact_trimmed", reclaim_and_tell)
         await served.commit(rule("a", versions=1))
         for beat in range(50):
             await served.commit(("a", "heartbeat", str(beat)))
@@ -166,3 +175,20 @@ async def _free_space_on_a_full_disk(tmp_path):
         )
         told = [await answers.get() for _ in some]
         assert [one.commit_ts for one in told if isinstance(one, Committed)] == [3]
+
+
+def test_a_full_disk_accepts_deleting_what_holds_up_retention(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as served:
+            await served.commit(("a", "k", "1"))
+            await served.commit(label("a", "old", 1))
+            await served.commit(cursor("reader", 1))
+            served.consensus.fill("n1")
+            for operation in (label("a", "new", 1), cursor("other", 1)):
+                with pytest.raises(Refusal) as caught:
+                    await served.commit(operation)
+                assert caught.value.reason == "REASON_STORAGE_FULL"
+            assert (await served.commit(label("a", "old", 0))).commit_ts == 4
+            assert (await served.commit(cursor("reader", deleted=True))).commit_ts == 5
+
+    asyncio.run(scenario())
