@@ -99,6 +99,16 @@ MANAGED_KEYS: Final = (
             "use a point before or after that delete; if it was interrupted, repeat it first"
         ),
     ),
+    # Requests are stored as differences to earlier ones, and the run's key holds the totals.
+    ManagedKeys(
+        owner="a recorded run",
+        keys=r"runs/[^/]+/(recorder|(calls|requests|responses)/\d{6,}|parts/\d{6,}/.*)",
+        alternative=(
+            "select your own keys with prefix=, restore the whole agent, or continue from a call"
+            " with the recorder's fork()"
+        ),
+        allowed=_WHOLE_AGENT,
+    ),
 )
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+FORMAT: Final = 2
+"""Of runs and of calls. A call that names none has format 1."""
+
 MODEL: Final = "model"
 TOOL: Final = "tool"
 CLOCK: Final = "clock"
@@ -13,6 +16,12 @@ RANDOM: Final = "random"
 ASKED: Final = "asked"
 DONE: Final = "done"
 FAILED: Final = "failed"
+
+TYPES: Final = "types"
+OPAQUE: Final = "opaque"
+REDACTED: Final = "redacted"
+ANNOTATIONS: Final = (TYPES, OPAQUE, REDACTED)
+"""The fields of a request that say, by path, what its JSON does not show of a value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +34,15 @@ class Question:
     """The model, or the function."""
     request: dict[str, Any] = field(default_factory=dict)
     """Of a model its `target` and `body`, of a tool its `arguments`."""
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The question as paths name it: the fields of a request's body are at the top."""
+        fields = {name: value for name, value in self.request.items() if name not in ANNOTATIONS}
+        body = fields.pop("body", None)
+        inner = body if isinstance(body, dict) else {"body": body} if body is not None else {}
+        fields = {"call": self.kind, "name": self.name, **fields}
+        return fields | {f"body.{name}" if name in fields else name: inner[name] for name in inner}
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}".strip()
@@ -60,8 +78,8 @@ class Call:
 
     @property
     def is_good(self) -> bool:
-        """Whether the answer counts when the run goes on: no error, and none that was half read."""
-        return self.about["state"] != FAILED and "left" not in self.about
+        """Whether the answer counts when the run goes on: no error, and all of it is stored."""
+        return self.about["state"] != FAILED and not {"left", "incomplete"} & self.about.keys()
 
     def __str__(self) -> str:
         about = self.about

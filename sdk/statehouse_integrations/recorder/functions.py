@@ -5,25 +5,34 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import logging
-import math
 import sys
 from datetime import datetime
-from enum import Enum
 from functools import partial, wraps
 from random import Random
 from secrets import randbits
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from statehouse import InvalidRequestError, StatehouseError
-from statehouse_integrations.recorder.calls import CLOCK, RANDOM, TOOL, Call, Question
+from statehouse_integrations.recorder import format1
+from statehouse_integrations.recorder.calls import (
+    CLOCK,
+    OPAQUE,
+    RANDOM,
+    TOOL,
+    TYPES,
+    Call,
+    Question,
+)
+from statehouse_integrations.recorder.encoding import Encoder
 from statehouse_integrations.recorder.recording import wall_clock
 from statehouse_integrations.recorder.redaction import described, without_credentials, without_keys
 from statehouse_integrations.recorder.sessions import current
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Collection, Coroutine
     from concurrent.futures import Future
 
+    from statehouse_integrations.recorder.digests import Digests
     from statehouse_integrations.recorder.recording import Asked, Recorder
 
 Function = TypeVar("Function", bound="Callable[..., Any]")
@@ -48,22 +57,39 @@ class RecordedError(StatehouseError):
 
 
 @overload
-def tool(function: Function) -> Function: ...
+def tool(
+    function: Function, *, load: Callable[[Any], Any] | None = None, ignore: Collection[str] = ()
+) -> Function: ...
 @overload
-def tool(*, load: Callable[[Any], Any]) -> Callable[[Function], Function]: ...
-def tool(function: Any = None, *, load: Callable[[Any], Any] | None = None) -> Any:
+def tool(
+    *, load: Callable[[Any], Any] | None = None, ignore: Collection[str] = ()
+) -> Callable[[Function], Function]: ...
+def tool(
+    function: Any = None, *, load: Callable[[Any], Any] | None = None, ignore: Collection[str] = ()
+) -> Any:
     """Wraps a function, sync or async, so that its calls are part of runs; else it is as ever.
 
-    Arguments are recorded by their names. Results come back as JSON: give `load` to make of that
-    what the function returns, such as ``Weather.model_validate``.
+    A recorded result is served only for arguments that are known to be equal.
+
+    Args:
+        function: The tool.
+        load: Rebuilds a result from its JSON, such as ``Weather.model_validate`` or ``Decimal``.
+        ignore: Parameters that are neither recorded nor compared, such as a connection or "self".
+
+    Raises:
+        InvalidRequestError: It is a generator, or `ignore` names a parameter that it lacks.
     """
     if function is None:
-        return partial(tool, load=load)
+        return partial(tool, load=load, ignore=ignore)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidRequestError(
             f"{function.__name__} is a generator: wrap what collects its items"
         )
-    wrapped = _Tool(function, load)
+    wrapped = _Tool(function, load, ignore)
+    if ignore and (unknown := set(ignore) - inspect.signature(wrapped.inner).parameters.keys()):
+        raise InvalidRequestError(
+            f"ignore={ignore!r}: {wrapped.name} has no parameter {min(unknown)!r}"
+        )
     return wrapped.awaiting() if inspect.iscoroutinefunction(function) else wrapped.blocking()
 
 
@@ -93,6 +119,7 @@ def random_numbers(name: str = "") -> Random:
 class _Tool:
     function: Callable[..., Any]
     load: Callable[[Any], Any] | None
+    ignore: Collection[str] = ()
 
     def awaiting(self) -> Callable[..., Any]:
         call = self.blocking()
@@ -109,7 +136,7 @@ class _Tool:
             recorder = current()
             if recorder is None:
                 return self.function(*args, **named)
-            asked = recorder.ask(self.question(args, named))
+            asked = self.ask(recorder, args, named)
             if isinstance(asked, Call):
                 is_awaited = "awaited" in asked.about or inspect.iscoroutinefunction(self.function)
                 return self.served(recorder, asked) if is_awaited else self.recorded(asked)
@@ -121,7 +148,7 @@ class _Tool:
                 raise
             if inspect.iscoroutine(result):
                 return self.awaited(asked, result)
-            recorder.wait(asked.end(self.response(result)))
+            recorder.wait(asked.end(self.response(asked, result)))
             return result
 
         return run
@@ -139,7 +166,7 @@ class _Tool:
         except BaseException as error:
             _failed(asked, error)
             raise
-        await recorder.wait_async(asked.end(self.response(value)))
+        await recorder.wait_async(asked.end(self.response(asked, value)))
         return value
 
     async def served(self, recorder: Recorder, call: Call) -> Any:
@@ -148,28 +175,51 @@ class _Tool:
         return self.recorded(call)
 
     @property
-    def name(self) -> str:
-        """That of the function, also of one whose arguments `functools.partial` has filled in."""
-        function: Any = self.function
+    def inner(self) -> Any:
+        """The function itself, if `functools.partial` has filled in some of its arguments."""
+        function = self.function
         while isinstance(function, partial):
             function = function.func
-        return str(getattr(function, "__name__", type(function).__name__))
+        return function
 
-    def question(self, args: Any, named: Any) -> Question:
-        given = inspect.signature(self.function).bind(*args, **named).arguments
-        told = {
-            name: f"<{type(value).__qualname__}>" if _is_context(value) else _told(value)
-            for name, value in given.items()
+    @property
+    def name(self) -> str:
+        return str(getattr(self.inner, "__name__", type(self.inner).__name__))
+
+    def ask(self, recorder: Recorder, args: Any, named: Any) -> Call | Asked:
+        question, lacks_secret = self.question(args, named, recorder.digests)
+
+        def as_format_1() -> Question:
+            return format1.tool_question(self.name, _bound(self.function, args, named))
+
+        return recorder.ask(question, as_format_1, lacks_secret=lacks_secret)
+
+    def question(self, args: Any, named: Any, digests: Digests) -> tuple[Question, bool]:
+        """Returns the call, and whether it was given a placeholder instead of a secret."""
+        function = self.function
+        while isinstance(function, partial):
+            args, named = (*function.args, *args), function.keywords | named
+            function = function.func
+        encoder = Encoder(digests)
+        arguments = {
+            name: encoder.encode(value, f"arguments.{name}")
+            for name, value in _bound(function, args, named).items()
+            if name not in self.ignore
         }
-        arguments = without_credentials(told)
-        return Question(TOOL, self.name, {"arguments": arguments})
+        request = {"arguments": without_credentials(arguments, digests.placeholder)}
+        annotations = {TYPES: encoder.types, OPAQUE: encoder.opaque}
+        request |= {name: paths for name, paths in annotations.items() if paths}
+        return Question(TOOL, self.name, request), encoder.has_placeholder
 
-    def response(self, result: Any) -> dict[str, Any]:
-        stored = _told(result)
+    def response(self, asked: Asked, result: Any) -> dict[str, Any]:
+        encoder = Encoder(asked.recorder.digests)
+        stored = encoder.encode(result, "result")
         if self.load is None and not _is_equal(stored, result):
             LOG.warning(
                 "%s gave %.100r: a replay gives %.100r; see load=", self.name, result, stored
             )
+            if encoder.opaque:
+                asked.note(incomplete=True)
         return {"result": stored}
 
     def recorded(self, call: Call) -> Any:
@@ -180,26 +230,13 @@ class _Tool:
         return self.load(response["result"]) if self.load else response["result"]
 
 
-def plain(value: Any) -> Any:
-    """The value as JSON; what JSON does not know is told by its fields, or by its type alone."""
-    if value is None or isinstance(value, str | bool | int):
-        return value.value if isinstance(value, Enum) else value
-    if isinstance(value, float):
-        return value if math.isfinite(value) else str(value)
-    if isinstance(value, dict):
-        return {str(name): plain(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
-    if isinstance(value, set | frozenset):
-        return sorted(map(plain, value), key=repr)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = (field.name for field in dataclasses.fields(value))
-        return {name: plain(getattr(value, name)) for name in names}
-    if callable(dump := getattr(value, "model_dump", None)) and not isinstance(value, type):
-        return plain(dump(mode="json"))
-    if callable(text := getattr(value, "isoformat", None)):
-        return text()
-    return f"<{type(value).__qualname__}>"
+def _bound(function: Callable[..., Any], args: Any, named: Any) -> dict[str, Any]:
+    """The arguments by name; a framework's context is replaced by its type."""
+    given = inspect.signature(function).bind(*args, **named).arguments
+    return {
+        name: f"<{type(value).__qualname__}>" if _is_context(value) else value
+        for name, value in given.items()
+    }
 
 
 def _is_context(value: Any) -> bool:
@@ -211,14 +248,6 @@ def _is_context(value: Any) -> bool:
     return kind.__name__ in CONTEXTS and kind.__module__.partition(".")[0] in FRAMEWORKS
 
 
-def _told(value: Any) -> Any:
-    """The value as `plain` tells it, or its type: what cannot be told breaks no program."""
-    try:
-        return plain(value)
-    except Exception:  # it holds itself, or its own code fails
-        return f"<{type(value).__qualname__}>"
-
-
 def _is_equal(stored: Any, result: Any) -> bool:
     try:
         return bool(stored == result)
@@ -228,7 +257,8 @@ def _is_equal(stored: Any, result: Any) -> bool:
 
 def _failed(asked: Asked, error: BaseException) -> Future[None] | None:
     kind = type(error)
-    args = [without_keys(one) if isinstance(one, str) else _told(one) for one in error.args]
+    encode = partial(Encoder(asked.recorder.digests).encode, path="")
+    args = [without_keys(arg) if isinstance(arg, str) else encode(arg) for arg in error.args]
     about = {"type": f"{kind.__module__}.{kind.__qualname__}", "text": without_keys(str(error))}
     return asked.end({"error": about | {"args": args}}, described(error))
 

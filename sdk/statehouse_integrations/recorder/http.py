@@ -7,13 +7,15 @@ release recorded them. Headers are never stored, as they hold keys.
 from __future__ import annotations
 
 import base64
+import codecs
 import json
 import sys
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from statehouse import InvalidRequestError
-from statehouse_integrations.recorder import providers
+from statehouse_integrations.recorder import format1, providers
 from statehouse_integrations.recorder.calls import Call
 from statehouse_integrations.recorder.redaction import described, without_keys
 from statehouse_integrations.recorder.sessions import current
@@ -105,7 +107,7 @@ class _Transport:
         if recorder is None:
             return self._inner.send(request, stream=True)
         content = request.read()
-        asked = recorder.ask(providers.question_of(request, content), _retry(request))
+        asked = _ask(recorder, request, content)
         if isinstance(asked, Call):
             return _served(self._library, request, asked, recorder)
         reply = _Reply(asked)
@@ -141,7 +143,7 @@ class _AsyncTransport:
         if recorder is None:
             return await self._inner.send(request, stream=True)
         content = await request.aread()
-        asked = recorder.ask(providers.question_of(request, content), _retry(request))
+        asked = _ask(recorder, request, content)
         if isinstance(asked, Call):
             if "status" not in (asked.response or {}):
                 await recorder.await_cancellation(asked)
@@ -302,6 +304,12 @@ def _stream_type(ours: type, theirs: type) -> Any:
     return type(ours.__name__, (ours, theirs), {})
 
 
+def _ask(recorder: Recorder, request: Any, content: bytes) -> Call | Asked:
+    question = providers.question_of(request, content, recorder.digests)
+    as_format_1 = partial(format1.model_question, request, content)
+    return recorder.ask(question, as_format_1, _retry(request))
+
+
 def _retry(request: Any) -> int:
     count = request.headers.get(RETRIES, "")
     return int(count) if count.isdecimal() else 0
@@ -338,13 +346,19 @@ def _passed_on(library: Any, response: Any, stream: Any) -> Any:
 
 
 def _stored(content: bytes, content_type: str) -> dict[str, Any]:
-    """The content in the form that people can read best."""
-    try:
-        if "json" in content_type:
+    """The content in the form that people can read best, and that can be redacted."""
+    if "json" in content_type:
+        with suppress(ValueError):
             return {"body": json.loads(content)}
-        return {"text": content.decode()}
+    try:
+        # A stream may break off within a character.
+        text = codecs.getincrementaldecoder("utf-8")().decode(content)
     except ValueError:
-        return {"base64": base64.b64encode(content).decode()}
+        text = None
+    is_text = "json" in content_type or content_type.startswith("text/")
+    if text is not None and (is_text or text.encode() == content):
+        return {"text": text}
+    return {"base64": base64.b64encode(content).decode()}
 
 
 def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:

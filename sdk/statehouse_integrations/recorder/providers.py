@@ -8,20 +8,23 @@ from __future__ import annotations
 
 import json
 import re
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse_integrations.recorder.calls import MODEL, Question
-from statehouse_integrations.recorder.redaction import storable, without_credentials, without_keys
+from statehouse_integrations.recorder.redaction import storable, without_credentials
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+
+    from statehouse_integrations.recorder.digests import Digests
 
 TEXT_MAX: Final = 200
 VERSION: Final = re.compile(r"/v\d+(alpha|beta)?\d*(?=/)")
 """Of the provider's interface: the same library's next release may ask another one."""
 BOUNDARY: Final = re.compile(r"boundary=\"?([^;\"]+)")
 """Of the parts of a form: another one each time."""
+CLIENT_PARAMETER: Final = re.compile(rb"(key|api[-_]?key|api-version|beta)=", re.I)
+"""Query parameters that configure the provider's client, and are not part of what it asks."""
 NAMED_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
 """Google's requests name the model there."""
 INPUT_TOKENS: Final = (
@@ -34,26 +37,38 @@ OUTPUT_TOKENS: Final = (
 )
 
 
-def question_of(request: Any, content: bytes) -> Question:
-    """What an HTTP request asks, without headers, query and fields that may hold keys.
+def question_of(request: Any, content: bytes, digests: Digests) -> Question:
+    """What an HTTP request asks, without its headers and credentials.
 
-    Hashes tell other queries and files apart.
+    Of its query, and of a body that is not JSON, there is only a digest.
     """
-    target = f"{request.method} {VERSION.sub('', request.url.path)}"
-    told: dict[str, Any] = {"target": target}
-    body = None
+    fields: dict[str, Any] = {"target": target_of(request)}
     if content:
-        content_type = request.headers.get("content-type", "")
         try:
-            told["body"] = body = without_credentials(json.loads(content))
+            fields["body"] = without_credentials(json.loads(content), digests.placeholder)
         except ValueError:
-            if boundary := BOUNDARY.search(content_type):
-                content = content.replace(boundary[1].encode(), b"")
-            about = {"content_type": content_type.partition(";")[0], "size_bytes": len(content)}
-            told["body"] = about | {"sha256": sha256(content).hexdigest()}
-    elif query := without_keys(f"?{request.url.query.decode()}")[1:]:
-        told["query_sha256"] = sha256(query.encode()).hexdigest()
-    return Question(MODEL, model_of(target, body) or target, told)
+            upload, content = upload_of(request, content)
+            # A form may hold a password, and so needs the slow digest.
+            fields["body"] = upload | {"digest": digests.placeholder(digests.of_bytes(content))}
+    parameters = request.url.query.split(b"&")
+    if query := b"&".join(part for part in parameters if not CLIENT_PARAMETER.match(part)):
+        fields["query"] = digests.placeholder(query.decode("latin-1"))
+    return Question(
+        MODEL, model_of(fields["target"], fields.get("body")) or fields["target"], fields
+    )
+
+
+def target_of(request: Any) -> str:
+    """The method and path of a request."""
+    return f"{request.method} {VERSION.sub('', request.url.path)}"
+
+
+def upload_of(request: Any, content: bytes) -> tuple[dict[str, Any], bytes]:
+    """The type and size of a body that is not JSON, and its content without the form's boundary."""
+    content_type = request.headers.get("content-type", "")
+    if boundary := BOUNDARY.search(content_type):
+        content = content.replace(boundary[1].encode(), b"")
+    return {"content_type": content_type.partition(";")[0], "size_bytes": len(content)}, content
 
 
 def model_of(target: str, body: Any) -> str:

@@ -17,13 +17,25 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse_integrations.recorder import providers
-from statehouse_integrations.recorder.calls import ASKED, DONE, FAILED, MODEL, Call, Question
+from statehouse import json_diff
+from statehouse_integrations.recorder import format1, providers
+from statehouse_integrations.recorder.calls import (
+    ASKED,
+    DONE,
+    FAILED,
+    FORMAT,
+    MODEL,
+    REDACTED,
+    Call,
+    Question,
+)
+from statehouse_integrations.recorder.digests import Digests, new_salt
 from statehouse_integrations.recorder.prices import cost_of, totals_with
 from statehouse_integrations.recorder.redaction import Redaction, described
 from statehouse_integrations.recorder.requests import Conversations
 from statehouse_integrations.recorder.runs import row_names, rows_of
 from statehouse_integrations.recorder.tape import DivergenceError
+from statehouse_integrations.recorder.tool_calls import without_tool_credentials
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -92,6 +104,7 @@ class Recorder:
         self._tape = tape
         self._journal = journal
         self._about = about or {}
+        self.digests = Digests(self._about.get("salt") or new_salt())
         self._number = last_number
         self._prices = prices or {}
         self._redaction = Redaction(redact)
@@ -116,12 +129,34 @@ class Recorder:
         models: dict[str, str] = self._about.get("models", {})
         return models
 
-    def ask(self, question: Question, retry: int = 0) -> Call | Asked:
-        """The recorded answer, or the call to be made now."""
-        question = replace(question, request=self._redaction.of(question.request))
+    def ask(
+        self,
+        question: Question,
+        as_format_1: Callable[[], Question],
+        retry: int = 0,
+        *,
+        lacks_secret: bool = False,
+    ) -> Call | Asked:
+        """Returns the recorded answer, or the call to be made now.
+
+        Args:
+            question: What is asked, without credentials.
+            as_format_1: Builds the same question as earlier releases stored it.
+            retry: How often the provider's library has asked it before.
+            lacks_secret: An argument is a placeholder, so the call must not really be made.
+        """
+        question = self._redacted(question)
+        format_1 = self._format_1(question, as_format_1()) if self._tape.has_format_1 else None
         with self._lock:
-            if call := self._recorded(question, retry):
+            if call := self._recorded(question, retry, format_1):
                 return call
+            if lacks_secret:
+                self._divergence = DivergenceError(
+                    f"{question} was not called: the model passed it a secret that is not recorded."
+                    " Serve this tool from the record, or fork at the model's call before it",
+                    asked=question,
+                )
+                raise Stop
             if question.kind == MODEL and self.models:
                 target, body = question.request["target"], question.request.get("body")
                 target, body = providers.with_models(target, body, self.models)
@@ -134,7 +169,9 @@ class Recorder:
                 call_row, request_row, _ = row_names(self._number)
                 shortened = self._conversations.shorten(self._number, question.request)
                 rows = {request_row: shortened, call_row: dict(about)}
-                self._journal.write(rows, f"asked {question}", within_s=GATHERING_S)
+                self._journal.write(
+                    rows, f"asked {_name_in_reason(question)}", within_s=GATHERING_S
+                )
             return Asked(self, self._number, question, about)
 
     def value(self, kind: str, name: str, make: Callable[[], Any]) -> Any:
@@ -160,6 +197,10 @@ class Recorder:
         """Records the end of a call."""
         if self._journal is None:
             return None
+        if question.kind == MODEL:
+            allowed = without_tool_credentials(response, self.digests.placeholder)
+            if allowed != response:
+                response, about["incomplete"] = allowed, True
         response = self._redaction.of(response)
         if "error" in about:
             about["error"] = self._redaction.of(about["error"])[:ERROR_MAX]
@@ -234,12 +275,34 @@ class Recorder:
                 left_out.append(call.number)
         return left_out
 
-    def _recorded(self, question: Question, retry: int) -> Call | None:
+    def _redacted(self, question: Question) -> Question:
+        """Applies `redact=`, and keeps a digest of each text that it changed."""
+        request = self._redaction.of(question.request)
+        if request == question.request:
+            return question
+        name = request["target"] if _is_named_by_path(question) else question.name
+        changes = json_diff(question.fields, replace(question, request=request).fields)
+        digests = {change.path: self.digests.placeholder(change.before) for change in changes}
+        return Question(question.kind, name, request | {REDACTED: digests})
+
+    def _format_1(self, question: Question, format_1: Question) -> Question | None:
+        """What to compare with calls of format 1; None if they must not be served."""
+        if REDACTED in question.request or not format1.is_complete(format_1):
+            if self._tape.is_resuming:
+                return None
+            LOG.warning(
+                "%s: format 1 did not record all arguments, so some are not compared", question
+            )
+        return replace(format_1, request=self._redaction.of(format_1.request))
+
+    def _recorded(
+        self, question: Question, retry: int, format_1: Question | None = None
+    ) -> Call | None:
         # What a recording has just left is ordinary code again.
         if self._divergence is not None or (self._is_finished and self.is_replay):
             raise Stop
         try:
-            call = self._tape.take(question, retry)
+            call = self._tape.take(question, retry, format_1)
         except DivergenceError as divergence:
             notes = self._other_releases() if question.kind == MODEL else ""
             divergence.args = (f"{divergence}{_place()}{notes}",)
@@ -267,7 +330,7 @@ class Recorder:
         line = self._lines.setdefault((threading.get_ident(), task), len(self._lines))
         asked_at = wall_clock().isoformat(timespec="microseconds")
         about: dict[str, Any] = {"kind": question.kind, "name": question.name, "state": ASKED}
-        about |= {"asked_at": asked_at, "line": line}
+        about |= {"asked_at": asked_at, "line": line, "format": FORMAT}
         return about | ({"within": tool} if (tool := within.get()) else {})
 
 
@@ -330,4 +393,13 @@ def _told(question: Question, about: dict[str, Any]) -> str:
     if tokens := about.get("tokens"):
         facts.insert(0, f"{tokens['input']} + {tokens['output']} tokens")
     verb = "answered" if about["state"] == DONE else "failed"
-    return f"{question} {verb}: {', '.join(facts)}"
+    return f"{_name_in_reason(question)} {verb}: {', '.join(facts)}"
+
+
+def _is_named_by_path(question: Question) -> bool:
+    return question.name == question.request.get("target")
+
+
+def _name_in_reason(question: Question) -> str:
+    """Reasons cannot be erased, and the path of a URL may hold personal data."""
+    return "HTTP request" if _is_named_by_path(question) else str(question)

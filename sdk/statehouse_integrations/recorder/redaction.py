@@ -9,10 +9,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from statehouse_integrations.recorder.digests import PLACEHOLDER
+
 LOG: Final = logging.getLogger("statehouse.recorder")
 
 Redact = Callable[[str], str]
 """Returns the text as it may be stored; the same for a text that it has returned."""
+
+Hide = Callable[[Any], str]
+"""Returns what is stored instead of a credential."""
 
 HIDDEN: Final = "<not recorded>"
 CREDENTIALS: Final = re.compile(
@@ -25,6 +30,8 @@ KEY_IN_URL: Final = re.compile(
     r"([?&][^=&#\s]{0,99}(?:key|token|secret|password)[^=&#\s]{0,99}=)[^&#\s'\"]+", re.I
 )
 PASSWORD_IN_URL: Final = re.compile(r"(://[^/@:\s]*:)[^/@\s]+(?=@)")
+FIELD_NAME: Final = re.compile(r"""["']([^"'\\]{1,100})["']\s*:""")
+URL_NAMES: Final = ("url", "uri", "dsn")
 
 STREAMED: Final = frozenset({"text", "content", "arguments", "partial_json", "thinking", "delta"})
 """The fields of a stream's events that hold pieces of a longer text."""
@@ -35,23 +42,48 @@ PARTS: Final = ("type", "index", "output_index", "content_index", "thought")
 Place = tuple[Any, ...]
 
 
-def without_credentials(body: Any) -> Any:
-    """What a model or a tool is given, without the keys to other services."""
+def without_credentials(body: Any, hide: Hide, *, in_json_text: bool = True) -> Any:
+    """Returns what a model or a tool is given, with each credential replaced by `hide`.
+
+    in_json_text: also in the arguments of tool calls that are sent as JSON text.
+    """
     if isinstance(body, list):
-        return [without_credentials(item) for item in body]
+        return [without_credentials(item, hide, in_json_text=in_json_text) for item in body]
     if not isinstance(body, dict):
         return body
     allowed: dict[str, Any] = {}
     for name, value in body.items():
+        holds_arguments = name == "arguments" or (name == "input" and "name" in body)
         if CREDENTIALS.search(name) and _is_plain(value):
-            allowed[name] = HIDDEN
-        elif isinstance(value, str) and name.lower().endswith(("url", "uri", "dsn")):
-            allowed[name] = without_keys(value)
+            allowed[name] = hide(value)
+        elif isinstance(value, str) and name.lower().endswith(URL_NAMES):
+            allowed[name] = without_keys(value, hide)
         elif name == "headers" and isinstance(value, dict):
-            allowed[name] = dict.fromkeys(value, HIDDEN)
+            allowed[name] = {header: hide(content) for header, content in value.items()}
+        elif in_json_text and holds_arguments and isinstance(value, str):
+            allowed[name] = json_without_credentials(value, hide)
         else:
-            allowed[name] = without_credentials(value)
+            allowed[name] = without_credentials(value, hide, in_json_text=in_json_text)
     return allowed
+
+
+def json_without_credentials(text: str, hide: Hide) -> str:
+    """As `without_credentials`, for the JSON text of an object, which may be malformed."""
+    if not text.lstrip().startswith("{"):
+        return text
+    try:
+        parsed = json.loads(text)
+    except ValueError:
+        for field in FIELD_NAME.finditer(text):
+            name = field[1]
+            if CREDENTIALS.search(name) or name.lower().endswith((*URL_NAMES, "headers")):
+                return text[: field.end()] + hide(text[field.end() :])
+        return text
+    allowed = without_credentials(parsed, hide)
+    # Frameworks reformat the text, so one with a placeholder is normalized like its original.
+    if allowed == parsed and not PLACEHOLDER.search(text):
+        return text
+    return json.dumps(allowed, ensure_ascii=False)
 
 
 def _is_plain(value: Any) -> bool:
@@ -61,9 +93,13 @@ def _is_plain(value: Any) -> bool:
     return isinstance(value, str | int | float) and not isinstance(value, bool)
 
 
-def without_keys(text: str) -> str:
+def without_keys(text: str, hide: Hide = lambda _: HIDDEN) -> str:
     """The text without the keys and passwords in its addresses."""
-    return PASSWORD_IN_URL.sub(rf"\1{HIDDEN}", KEY_IN_URL.sub(rf"\1{HIDDEN}", text))
+
+    def hidden(found: re.Match[str]) -> str:
+        return found[1] + hide(found[0].removeprefix(found[1]))
+
+    return PASSWORD_IN_URL.sub(hidden, KEY_IN_URL.sub(hidden, text))
 
 
 def described(error: BaseException) -> str:
@@ -149,7 +185,9 @@ def _collect(node: Any, place: Place, pieces: dict[Place, list[tuple[Any, Any]]]
     """Finds the texts that may be pieces, each with the object or list that holds it."""
     if isinstance(node, dict):
         fields: Any = node.items()
-        place = (*place, *map(node.get, PARTS))
+        # OpenAI names the type of a tool call only in its first piece.
+        parts = (node.get(name) for name in PARTS)
+        place = (*place, *(None if part == "function" else part for part in parts))
     elif isinstance(node, list):
         fields = enumerate(node)
     else:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
 
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
-from statehouse_integrations.recorder.calls import Call
+from statehouse_integrations.recorder.calls import FORMAT, Call
 from statehouse_integrations.recorder.journal import Journal, Rows
 from statehouse_integrations.recorder.prices import Prices, check, cost_of, totals_with
 from statehouse_integrations.recorder.requests import Conversations, restore
@@ -18,7 +18,6 @@ from statehouse_integrations.recorder.requests import Conversations, restore
 if TYPE_CHECKING:
     from datetime import datetime
 
-FORMAT: Final = 1
 CALLS_AT_ONCE: Final = 500
 STEM_MAX: Final = 900
 """A key has 1,024 bytes, and those of a call's parts are the longest."""
@@ -80,12 +79,18 @@ class Run:
 
     @classmethod
     def find(cls, agent_id: str, run_id: str, client: Statehouse) -> Self | None:
-        """Reads a run from the cluster, or gives None."""
+        """Reads a run from the cluster, or gives None. Raises NotFoundError if parts are gone."""
         stem = stem_of(run_id)
         head, rest = client.read(Get(agent_id, stem), Scan(agent_id, f"{stem}/"), verified=True)
-        if not head.exists:
-            return None
         rows = {row.key.removeprefix(stem): row.value for row in rest if not row.erased}
+        if not head.exists:
+            if any(key.startswith("/calls/") for key in rows):
+                raise NotFoundError(
+                    f"key {stem!r} of agent {agent_id!r} was deleted or erased, but not the calls "
+                    f"of that run: erase the prefix {stem + '/'!r} too, or use another run id"
+                )
+            return None
+        _check_format(head.value, f"run {run_id!r}")
         return cls(agent_id, run_id, head.value, _calls(rows), head.commit_ts)
 
     @classmethod
@@ -93,8 +98,7 @@ class Run:
         """Reads a run from a file that `save` wrote."""
         stored = json.loads(Path(path).read_text("utf-8"))
         rows = stored["rows"]
-        if rows[""]["format"] != FORMAT:
-            raise InvalidRequestError(f"{path}: a later release wrote this run; use that one")
+        _check_format(rows[""], str(path))
         return cls(stored["agent_id"], stored["run_id"], rows.pop(""), _calls(rows))
 
     def save(self, path: Path | str) -> None:
@@ -153,6 +157,11 @@ class Run:
         if "error" in about:
             facts.append(about["error"])
         return "\n".join([", ".join(facts), *map(str, self.calls)])
+
+
+def _check_format(about: dict[str, Any], source: str) -> None:
+    if about["format"] > FORMAT:
+        raise InvalidRequestError(f"{source}: a later release wrote this run; use that one")
 
 
 def _calls(rows: Rows) -> tuple[Call, ...]:

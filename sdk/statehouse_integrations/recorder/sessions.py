@@ -15,7 +15,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from statehouse import ConflictError, InvalidRequestError, NotFoundError, Statehouse
-from statehouse_integrations.recorder.calls import CLOCK, DONE, MODEL, RANDOM, TOOL
+from statehouse_integrations.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL
+from statehouse_integrations.recorder.digests import new_salt
 from statehouse_integrations.recorder.journal import Journal
 from statehouse_integrations.recorder.prices import check, totals_with
 from statehouse_integrations.recorder.recording import (
@@ -24,7 +25,7 @@ from statehouse_integrations.recorder.recording import (
     wall_clock,
     within,
 )
-from statehouse_integrations.recorder.runs import FORMAT, Run, new_run_id, row_names, stem_of
+from statehouse_integrations.recorder.runs import Run, new_run_id, row_names, stem_of
 from statehouse_integrations.recorder.tape import Tape, without_retries
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from statehouse import Claim, Transaction
+    from statehouse_integrations.recorder.calls import Call
     from statehouse_integrations.recorder.prices import Prices
     from statehouse_integrations.recorder.redaction import Redact
 
@@ -295,8 +297,10 @@ def _recording(
     """A recorder whose run is in the cluster."""
     about = {name: value for name, value in about.items() if name not in ("ended_at", "error")}
     about |= {"state": "running", "libraries": libraries(), "recorder": token_hex(4)}
+    about |= {"format": FORMAT, "salt": about.get("salt") or new_salt()}
     journal = Journal(client, *names, stem_of(names[1]), since=since, claim=claim)
-    journal.start({"": about}, reason)
+    # The run's own key looks like a user's. The second one makes a merge of it recognizable.
+    journal.start({"": about, "/recorder": about["recorder"]}, reason)
     return Recorder(*names, tape, journal, about=about, last_number=last_number, **options)
 
 
@@ -354,19 +358,14 @@ def _start_fork(
     later = run.calls[len(earlier) :]
     if not later or later[0].number != number:
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
-    about = _new_run()
+    about = _new_run() | {"salt": run.about.get("salt")}
     about["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
     if left_out := [one for one in run.about.get("left_out", ()) if one < number]:
         about["left_out"] = left_out
     if model is not None:
         about["models"] = {_model_at(run, number): model}
-    stem = stem_of(run.run_id)
-    first = client.history(run.agent_id, stem + row_names(number)[0], limit=1, verified=True)
-    began = next(iter(first), None)
-    if began is None:
-        raise NotFoundError(f"agent {run.agent_id!r} has no run {run.run_id!r} in this cluster")
     reason = f"run {run.run_id} from call {number} on"
-    client.fork(run.agent_id, agent_id, began.commit_ts - 1, reason=reason)
+    client.fork(run.agent_id, agent_id, _first_commit(client, run, later[0]) - 1, reason=reason)
     for call in earlier:
         about = totals_with(about, call.about) if call.response is not None else about
     inherited = Run.load(agent_id, run.run_id, client)
@@ -377,6 +376,17 @@ def _start_fork(
     # Times and random numbers may have been recorded later than the call itself.
     recorder.copy([call for call in earlier if call not in inherited.calls])
     return recorder
+
+
+def _first_commit(client: Statehouse, run: Run, call: Call) -> int:
+    """The commit that first recorded a call. An earlier run of that name may have used its key."""
+    key = stem_of(run.run_id) + row_names(call.number)[0]
+    trimmed_ts = 0
+    for version in client.history(run.agent_id, key, verified=True):
+        if version.exists and version.value["asked_at"] == call.about["asked_at"]:
+            return trimmed_ts or version.commit_ts
+        trimmed_ts = version.commit_ts if version.trimmed else 0
+    raise NotFoundError(f"agent {run.agent_id!r} has no run {run.run_id!r} in this cluster")
 
 
 def _model_at(run: Run, number: int) -> str:
@@ -390,4 +400,4 @@ def _model_at(run: Run, number: int) -> str:
 
 def _new_run() -> dict[str, Any]:
     began_at = wall_clock().isoformat(timespec="microseconds")
-    return {"format": FORMAT, "began_at": began_at, "calls": {}, "cost": None, "unpriced_calls": 0}
+    return {"began_at": began_at, "calls": {}, "cost": None, "unpriced_calls": 0}

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import heapq
 import json
 import re
+from dataclasses import replace
 from functools import cached_property
 from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from statehouse import FieldChange, StatehouseError, json_diff
-from statehouse_integrations.recorder.calls import FAILED, MODEL, Call, Question
+from statehouse import ABSENT, FieldChange, StatehouseError, json_diff
+from statehouse_integrations.recorder.calls import (
+    ANNOTATIONS,
+    FAILED,
+    MODEL,
+    OPAQUE,
+    REDACTED,
+    TOOL,
+    Call,
+    Question,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 CHANGES_SHOWN: Final = 12
 NEIGHBOURS: Final = 16
@@ -66,6 +77,7 @@ class Tape:
         self._has_begun = not live
         self._failed: list[Call] = []
         self._callers = {call.about.get("within") for call in self.left}
+        self.has_format_1 = any("format" not in call.about for call in self.left)
         self.served: set[int] = set()
         """The numbers of the calls that were answered."""
 
@@ -74,18 +86,26 @@ class Tape:
         """What the run asked, and the program has not asked yet."""
         return list(self._left.values())
 
-    def take(self, question: Question, retry: int = 0) -> Call | None:
+    @property
+    def is_resuming(self) -> bool:
+        """Whether any call that does not match is simply made."""
+        return self._patient
+
+    def take(
+        self, question: Question, retry: int = 0, format_1: Question | None = None
+    ) -> Call | None:
         """The call that answers the question, or None if it must be asked anew.
 
-        retry: how often the provider's library has asked it before. Raises DivergenceError.
+        retry: how often the provider's library has asked it before. format_1: the question as it
+        is compared with calls of that format. Raises DivergenceError.
         """
         if retry:
             for call in self._failed:
-                if self._same(call, question):
+                if self._same(call, _for_call(call, question, format_1)):
                     return call
         only_next = self._in_order and self._has_begun and not self._patient
-        for call in self._candidates(question, only_next):
-            if self._same(call, question):
+        for call in self._candidates(question, format_1, only_next):
+            if self._same(call, _for_call(call, question, format_1)):
                 while self._in_order and (first := next(iter(self._left))) != call.number:
                     del self._left[first]
                 del self._left[call.number]
@@ -93,7 +113,7 @@ class Tape:
                 return self._answered(call, question)
         if self._live and not (only_next and self._left):
             return None
-        raise self.divergence(question)
+        raise self.divergence(question, format_1)
 
     def skip_within(self, call: Call) -> None:
         """Leaves out the calls that a tool made, as it does not run now."""
@@ -105,7 +125,9 @@ class Tape:
                 within.add(other.number)
                 del self._left[other.number]
 
-    def divergence(self, question: Question | None) -> DivergenceError:
+    def divergence(
+        self, question: Question | None, format_1: Question | None = None
+    ) -> DivergenceError:
         """What to tell when this is asked, or the program ended (None), and the run went on."""
         if question is None or not self._left:
             call = next(iter(self._left.values()), None)
@@ -118,10 +140,18 @@ class Tape:
                 question,
             )
         near = self.left[: 1 if self._in_order else NEIGHBOURS]
-        compared = [(self._changes(call, question), call) for call in near]
+        compared = [
+            (self._changes(call, _for_call(call, question, format_1)), call) for call in near
+        ]
         changes, call = min(compared, key=lambda one: (one[1].kind != question.kind, len(one[0])))
         lines = [f"the program left its recorded run at call {call.number}, {call.question}:"]
         lines += [f"  {line}" for line in _shown(changes)]
+        if opaque := question.request.get(OPAQUE):
+            lines.append(
+                f"  values of type {', '.join(sorted(set(opaque.values())))} are not recorded; if "
+                "the result does not depend on them, name the parameter in @tool(ignore=[...]), or "
+                "the path in replay(ignore=[...])"
+            )
         return DivergenceError("\n".join(lines), call, question, changes)
 
     @cached_property
@@ -132,16 +162,20 @@ class Tape:
             numbers.setdefault(_digest(call.question), []).append(call.number)
         return numbers
 
-    def _candidates(self, question: Question, only_next: bool) -> Iterable[Call]:
+    def _candidates(
+        self, question: Question, format_1: Question | None, only_next: bool
+    ) -> Iterable[Call]:
         """The calls that may answer the question, the earliest first."""
         if only_next:
             return islice(self._left.values(), 1)
         if self._ignore or not self._left:  # a hash of a long request takes milliseconds
             return self._left.values()
-        numbers = self._alike.get(_digest(question), [])
-        while numbers and numbers[0] not in self._left:
-            del numbers[0]
-        return (self._left[number] for number in numbers if number in self._left)
+        forms = [question] if format_1 is None else [question, format_1]
+        groups = [self._alike.get(digest, []) for digest in set(map(_digest, forms))]
+        for numbers in groups:
+            while numbers and numbers[0] not in self._left:
+                del numbers[0]
+        return (self._left[number] for number in heapq.merge(*groups) if number in self._left)
 
     def _answered(self, call: Call, question: Question) -> Call | None:
         if call.is_answered:
@@ -159,14 +193,24 @@ class Tape:
         )
 
     def _same(self, call: Call, question: Question) -> bool:
-        if call.question == question:
+        if call.kind != question.kind:
+            return False
+        if not self._ignore and call.question.fields != question.fields:
+            return False
+        # Python takes 1, 1.0 and True for equal; a tool need not.
+        if call.kind != TOOL and call.question == question:
             return True
-        alike = call.kind == question.kind and self._ignore
-        return bool(alike) and not self._changes(call, question)
+        return not self._changes(call, question)
 
     def _changes(self, call: Call, question: Question) -> list[FieldChange]:
-        changes = json_diff(_compared(call.question), _compared(question))
-        return [change for change in changes if not self._is_ignored(change.path)]
+        changes = json_diff(call.question.fields, question.fields)
+        changed = {change.path for change in changes}
+        unseen = [
+            replace(change, path=f"{annotation}.{change.path}")
+            for annotation, change in _annotation_changes(call.question, question)
+            if change.path not in changed and not self._is_ignored(change.path)
+        ]
+        return [change for change in (*changes, *unseen) if not self._is_ignored(change.path)]
 
     def _is_ignored(self, path: str) -> bool:
         plain = re.sub(r"\[\d+\]", "[]", path)
@@ -188,16 +232,22 @@ def without_retries(calls: Iterable[Call]) -> list[Call]:
 
 def _digest(question: Question) -> bytes:
     """The same for equal questions."""
-    told = [question.kind, question.name, question.request]
-    return sha256(json.dumps(told, sort_keys=True).encode()).digest()
+    return sha256(json.dumps(question.fields, sort_keys=True).encode()).digest()
 
 
-def _compared(question: Question) -> dict[str, object]:
-    """The question as people know it: the fields of a request's body stand by themselves."""
-    fields = dict(question.request)
-    body = fields.pop("body", None)
-    inner = body if isinstance(body, dict) else {"body": body} if body is not None else {}
-    return {"call": question.kind, "name": question.name, **fields, **inner}
+def _for_call(call: Call, question: Question, format_1: Question | None) -> Question:
+    return question if "format" in call.about or format_1 is None else format_1
+
+
+def _annotation_changes(then: Question, now: Question) -> Iterator[tuple[str, FieldChange]]:
+    """Yields where two requests differ, or may differ, although their JSON is equal."""
+    for annotation in ANNOTATIONS:
+        before, after = then.request.get(annotation, {}), now.request.get(annotation, {})
+        # A text that needs no redaction now was served from the record, already redacted.
+        for path in after if annotation == REDACTED else before | after:
+            old, new = before.get(path, ABSENT), after.get(path, ABSENT)
+            if old != new or annotation == OPAQUE:
+                yield annotation, FieldChange(path, "changed", old, new, (annotation, path))
 
 
 def _shown(changes: Sequence[FieldChange]) -> Iterable[str]:

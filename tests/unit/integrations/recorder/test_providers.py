@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_integrations.recorder import providers
+from statehouse_integrations.recorder.digests import Digests
 
 
 def stream(*events):
@@ -160,11 +161,11 @@ def test_one_model_is_asked_in_place_of_another(target, body, expected):
     assert providers.with_models(target, body, {"old": "new"}) == expected
 
 
-def asked(content=b"", query=b"", content_type=""):
+def asked(content=b"", query=b"", content_type="", salt="salt"):
     url = SimpleNamespace(path="/v1/audio", query=query)
     headers = {"content-type": content_type}
     request = SimpleNamespace(method="POST", url=url, headers=headers)
-    return providers.question_of(request, content)
+    return providers.question_of(request, content, Digests(salt))
 
 
 def test_other_queries_and_files_are_other_questions():
@@ -178,3 +179,14 @@ def test_other_queries_and_files_are_other_questions():
 
     assert upload("b1", "wav 1") == upload("b2", "wav 1")
     assert upload("b1", "wav 1") != upload("b1", "wav 2")
+
+
+def test_queries_count_with_a_body_and_under_names_like_those_of_secrets():
+    assert asked(b"{}", b"city=Rome") != asked(b"{}", b"city=Oslo")
+    assert asked(query=b"keyword=a") != asked(query=b"keyword=b")
+    assert asked(query=b"token=BTC") != asked(query=b"token=ETH")
+
+
+def test_digests_depend_on_the_salt_of_the_run():
+    assert asked(query=b"pin=1") != asked(query=b"pin=1", salt="other")
+    assert asked(b"pin=1") != asked(b"pin=1", salt="other")

@@ -18,6 +18,10 @@ def hide(text):
     return re.sub(r"\d{4} \d{4}", "<card>", text)
 
 
+def hidden(secret):
+    return HIDDEN
+
+
 def test_every_text_is_looked_at():
     value = {"body": {"messages": [{"content": "pay by 1234 5678"}], "temperature": 1.0}}
     assert Redaction(hide).of(value) == {
@@ -69,7 +73,7 @@ def test_keys_to_other_services_are_not_stored():
         "nextPageToken": "a",
         "slack_token": "k6",
     }
-    assert without_credentials(body) == {
+    assert without_credentials(body, hidden) == {
         "tools": [{"type": "mcp", "authorization": HIDDEN, "headers": {"X-Shop": HIDDEN}}],
         "mcp_servers": [{"authorization_token": HIDDEN}],
         "schema": body["schema"],
@@ -83,10 +87,10 @@ def test_keys_to_other_services_are_not_stored():
 
 def test_keys_in_addresses_are_not_stored():
     server = {"server_url": "https://maps.example/mcp?profile=a&api_key=k1&lang=en#top"}
-    assert without_credentials(server) == {
+    assert without_credentials(server, hidden) == {
         "server_url": f"https://maps.example/mcp?profile=a&api_key={HIDDEN}&lang=en#top"
     }
-    assert without_credentials({"database_url": "postgresql://ada:k1@db/agents"}) == {
+    assert without_credentials({"database_url": "postgresql://ada:k1@db/agents"}, hidden) == {
         "database_url": f"postgresql://ada:{HIDDEN}@db/agents"
     }
     refused = PermissionError("403 for 'https://maps.example/v1?api_key=k1' at once")

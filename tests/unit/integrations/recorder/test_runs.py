@@ -29,7 +29,13 @@ from statehouse_integrations.recorder import (
     tool,
 )
 
-from statehouse import AsyncStatehouse, ConflictError, InvalidRequestError, NotFoundError
+from statehouse import (
+    AsyncStatehouse,
+    ConflictError,
+    InvalidRequestError,
+    ManagedKeyError,
+    NotFoundError,
+)
 
 
 class Desk:
@@ -297,7 +303,7 @@ def test_threads_of_a_run_start_where_sentry_replaces_what_they_run(monkeypatch,
 
 
 def test_a_run_has_the_calls_of_the_threads_that_it_starts_and_no_others(client, agent_id, desk):
-    @tool
+    @tool(ignore=["pool"])
     def research(pool):
         in_pool = pool.submit(desk.work, "Rome")
         thread = Thread(target=desk.work, args=["Paris"])
@@ -441,7 +447,7 @@ def test_what_cannot_be_told_breaks_no_program(client, agent_id):
         assert tool(lambda given: table)(endless) is table
     (call,) = Run.load(agent_id, "trip", client).calls
     assert (call.request, call.response) == (
-        {"arguments": {"given": "<list>"}},
+        {"arguments": {"given": "<list>"}, "opaque": {"arguments.given": "list"}},
         {"result": "<Table>"},
     )
 
@@ -592,3 +598,69 @@ def test_a_run_that_is_not_there(client, agent_id, tmp_path):
     (tmp_path / "later.json").write_text(json.dumps(later))
     with pytest.raises(InvalidRequestError, match="later release"):
         Run.read(tmp_path / "later.json")
+
+
+def test_redacted_arguments_are_distinguished(client, agent_id, desk):
+    options = {"redact": lambda text: "<city>" if text in ("Rome", "Paris") else text}
+    with pytest.raises(ZeroDivisionError), record(agent_id, "trip", client=client, **options):
+        desk.work("Rome")[0] / 0
+    run = Run.load(agent_id, "trip", client)
+    with pytest.raises(DivergenceError, match=r"redacted\.arguments\.city"), replay(run, **options):
+        desk.work("Paris")
+    with replay(run, **options):
+        assert desk.work("<city>") == [4]  # As a recorded response would have passed it on.
+    with record(agent_id, "trip", client=client, **options):
+        assert desk.work("Paris", "Rome") == [5, 4]
+    assert desk.calls == ["Rome", "Paris"]
+
+
+def test_resumed_run_does_not_serve_a_result_that_was_not_stored(client, agent_id):
+    connect = tool(lambda: Desk())
+    with pytest.raises(KeyError), record(agent_id, "trip", client=client):
+        vars(connect())["crash"]
+    with record(agent_id, "trip", client=client):
+        assert isinstance(connect(), Desk)
+
+
+def test_merge_revert_and_partial_restore_are_rejected(client, agent_id, desk):
+    start = client.put(agent_id, "runs/mine", 1)
+    with record(agent_id, "trip", client=client):
+        desk.work("Rome", "Paris")
+    run = Run.load(agent_id, "trip", client)
+    # This fork changes no call, only the totals.
+    with fork(run, 2, f"{agent_id}-b", client=client):
+        pass
+    answered = client.get_state(agent_id, "runs/trip/responses/000001").commit_ts
+    for operation in (
+        lambda: client.merge(f"{agent_id}-b", agent_id, choose="source"),
+        lambda: client.revert(agent_id, answered),
+        lambda: client.restore(agent_id, start, prefix="runs/trip/requests/"),
+    ):
+        with pytest.raises(ManagedKeyError, match="recorded run"):
+            operation()
+    assert Run.load(agent_id, "trip", client) == run
+    client.revert(agent_id, start)
+
+
+def test_restore_gives_the_run_as_it_was_and_forks_use_the_new_calls(client, agent_id, desk):
+    start = client.put(agent_id, "plan", "first")
+    with record(agent_id, "trip", client=client):
+        desk.work("Rome")
+    first = Run.load(agent_id, "trip", client)
+    client.restore(agent_id, start)
+    client.put(agent_id, "plan", "second")
+    with record(agent_id, "trip", client=client):
+        desk.work("Oslo", "Bern")
+    with fork(Run.load(agent_id, "trip", client), 1, f"{agent_id}-b", client=client) as forked:
+        assert client.get(forked.agent_id, "plan") == "second"
+    client.restore(agent_id, first.commit_ts)
+    restored = Run.load(agent_id, "trip", client)
+    assert (restored.about, restored.calls) == (first.about, first.calls)
+
+
+def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id, desk):
+    with record(agent_id, "trip", client=client):
+        desk.work("Rome")
+    client.erase(agent_id, key="runs/trip", wait_s=0)
+    with pytest.raises(NotFoundError, match="erase the prefix"):
+        record(agent_id, "trip", client=client).__enter__()

@@ -1,0 +1,75 @@
+"""recorder_format1_run.json is `program`, recorded by the last release that wrote format 1."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from uuid import uuid4
+
+import httpx
+import pytest
+from statehouse_integrations.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
+
+FILE = Path(__file__).with_name("recorder_format1_run.json")
+CALL = {"function": {"name": "log_in", "arguments": '{"password":"example"}'}}
+
+
+@dataclass
+class Order:
+    placed_at: datetime
+
+
+def program(made, city="Rome"):
+    @tool
+    def look(what, password=None):
+        made.append(what)
+        return len(made)
+
+    def respond(request):
+        made.append(request.url.path)
+        return httpx.Response(200, json={"tool_calls": [CALL]})
+
+    http = wrap(httpx.Client(transport=httpx.MockTransport(respond), base_url="http://127.0.0.1"))
+    results = [look(city), look(Order(datetime(2026, 1, 2, tzinfo=UTC)))]
+    results += [look(Decimal(10)), look("door", password="example")]
+    message = http.post("/chat", json={"model": "m"}).json()
+    http.post("/chat", json={"model": "m", "messages": [message]})
+    http.get("/search?q=1")
+    http.post("/upload", content=b"\xff")
+    return results
+
+
+def test_replay():
+    made = []
+    with replay(FILE):
+        assert program(made) == [1, 2, 3, 4]
+    assert made == []
+    with pytest.raises(DivergenceError, match="Oslo"), replay(FILE):
+        program(made, "Oslo")
+
+
+def test_resume_repeats_only_calls_whose_arguments_were_not_stored(statehouse):
+    client, agent_id = statehouse, uuid4().hex
+    for name, row in json.loads(FILE.read_text())["rows"].items():
+        client.put(agent_id, f"runs/old{name}", row if name else row | {"state": "running"})
+    made = []
+    with record(agent_id, "old", client=client):
+        results = program(made)
+    assert made == [Decimal(10), "door"]
+    run = Run.load(agent_id, "old", client)
+    with replay(run):
+        assert program(made) == results
+    assert made == [Decimal(10), "door"]
+
+
+def test_fork(statehouse):
+    client, agent_id = statehouse, uuid4().hex
+    for name, row in json.loads(FILE.read_text())["rows"].items():
+        client.put(agent_id, f"runs/old{name}", row)
+    made = []
+    with fork(Run.load(agent_id, "old", client), 7, f"{agent_id}-b", client=client):
+        assert program(made) == [1, 2, 3, 4]
+    assert made == ["/search", "/upload"]

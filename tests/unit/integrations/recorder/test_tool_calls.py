@@ -1,0 +1,107 @@
+"""Credentials in a model's tool calls are not stored, in any provider's format."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from statehouse_integrations.recorder.digests import Digests
+from statehouse_integrations.recorder.http import _stored
+from statehouse_integrations.recorder.redaction import without_credentials
+from statehouse_integrations.recorder.tool_calls import without_tool_credentials
+
+HIDE = Digests("salt").placeholder
+SECRET = "QQ-ZZ"
+ARGUMENTS = {"user": "ada", "password": SECRET}
+TEXT = json.dumps(ARGUMENTS, separators=(",", ":"))
+ITEM = {"type": "function_call", "name": "log_in", "arguments": TEXT}
+
+BODIES = {
+    "chat": {"tool_calls": [{"function": {"name": "log_in", "arguments": TEXT}}]},
+    "responses": {"output": [{"name": "shell", "input": "ls"}, ITEM, {"name": "x", "input": "y"}]},
+    "custom": {"output": [{"type": "custom_tool_call", "name": "log_in", "input": TEXT}]},
+    "anthropic": {"content": [{"type": "tool_use", "name": "log_in", "input": ARGUMENTS}]},
+    "google": {"parts": [{"functionCall": {"name": "log_in", "args": ARGUMENTS}}]},
+    "interactions": {"steps": [ITEM | {"arguments": ARGUMENTS}]},
+}
+
+
+def chat(fragment, index=0, **fields):
+    call = {"index": index, "function": {"arguments": fragment}, **fields}
+    return {"choices": [{"index": 0, "delta": {"tool_calls": [call]}}]}
+
+
+def partial_argument(fragment, will_continue):
+    argument = {"jsonPath": "$.password", "stringValue": fragment, "willContinue": will_continue}
+    return {"parts": [{"functionCall": {"partialArgs": [argument]}}]}
+
+
+STREAMS = {
+    "chat": [chat(TEXT[0], type="function"), *map(chat, TEXT[1:])],
+    "interleaved": [chat(fragment, index) for fragment in TEXT for index in (0, 1)],
+    "same index": [chat('{"city":"Rome"}'), *map(chat, TEXT)],
+    "responses": [
+        *(
+            {"type": "response.function_call_arguments.delta", "output_index": 0, "delta": fragment}
+            for fragment in TEXT
+        ),
+        {"type": "response.function_call_arguments.done", "output_index": 0, "arguments": TEXT},
+        {"type": "response.output_item.done", "output_index": 0, "item": ITEM},
+        {"type": "response.completed", "response": {"output": [ITEM, ITEM]}},
+    ],
+    "anthropic": [{"index": 1, "delta": {"partial_json": fragment}} for fragment in TEXT],
+    "google": [BODIES["google"]],
+    "vertex": [partial_argument(SECRET[:2], True), partial_argument(SECRET[2:], False)],
+}
+
+
+def stream_of(events):
+    return "".join(f"event: e\r\ndata: {json.dumps(event)}\r\n\r\n" for event in events).encode()
+
+
+def stored(content, content_type):
+    response = {"content_type": content_type} | _stored(content, content_type)
+    assert "base64" not in response
+    allowed = without_tool_credentials(response, HIDE)
+    return json.dumps(allowed)
+
+
+def holds_secret(text):
+    return "Q" in text or "Z" in text
+
+
+@pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
+def test_response_and_next_request_get_the_same_placeholder(body):
+    response = without_tool_credentials({"body": body}, HIDE)["body"]
+    assert not holds_secret(json.dumps(response))
+    assert HIDE(SECRET) in json.dumps(response)
+    assert without_credentials(body, HIDE) == without_credentials(response, HIDE) == response
+
+
+@pytest.mark.parametrize("events", STREAMS.values(), ids=STREAMS)
+@pytest.mark.parametrize("content_type", ["text/event-stream", "application/x-ndjson"])
+def test_streamed_arguments_are_redacted_as_a_whole(events, content_type):
+    lines = "\n".join(map(json.dumps, events)).encode()
+    text = stored(stream_of(events) if "stream" in content_type else lines, content_type)
+    assert not holds_secret(text)
+    assert HIDE(SECRET) in text
+
+
+@pytest.mark.parametrize(
+    ("content", "content_type"),
+    [
+        (stream_of([chat(TEXT[:-5]), chat(TEXT[-5:] + "é")]), "text/event-stream"),
+        (stream_of([BODIES["google"]]) + "é".encode(), "text/event-stream"),
+        (json.dumps(BODIES["chat"], indent=1).encode(), "application/json"),
+    ],
+    ids=["fragments", "half a character", "body"],
+)
+def test_response_that_breaks_off_anywhere_holds_no_secret(content, content_type):
+    for size in range(1, len(content)):
+        assert not holds_secret(stored(content[:size], content_type))
+
+
+def test_response_without_credentials_is_stored_as_it_came():
+    events = [chat('{"city":'), chat('"Rome"}'), {"logprobs": [{"token": "a"}]}]
+    response = {"content_type": "text/event-stream", "text": stream_of(events).decode()}
+    assert without_tool_credentials(response, HIDE) == response
