@@ -30,6 +30,7 @@ from statehouse_console.pages import (
     find,
     key,
     merge,
+    removed,
     runs,
 )
 from statehouse_console.visit import TEMPLATES, Visit
@@ -46,6 +47,7 @@ PAGES = {
     "/": agents.show,
     "/agent": agent.show,
     "/alike": alike.show,
+    "/removed": removed.show,
     "/board": board.show,
     "/cluster": cluster.show,
     "/compare": compare.show,

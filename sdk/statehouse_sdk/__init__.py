@@ -127,6 +127,7 @@ __all__ = [
     "RecentAgents",
     "RecentRun",
     "RecentRuns",
+    "RemainingCopy",
     "RemovalMark",
     "ReplayEvent",
     "RetentionPreview",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from statehouse.core.marks import names_own_commit
+from statehouse.core.marks import erases_and_removes, names_own_commit
 from statehouse.core.marks.access import NAMESPACE, has_quota_or_owner
 from statehouse.core.model import Action
 
@@ -55,6 +55,10 @@ RETAINED_MERGE_LEVEL: Final = 6
 """The level from which retention keeps the labels of merges, and recently replaced merge bases."""
 REMOVED_FORK_LEVEL: Final = 6
 """The level from which a removed fork can be forked for as long as its state is retained."""
+MASKED_ERASURE_LEVEL: Final = 6
+"""The level from which on the erasure of a fork also hides the versions that it inherited."""
+REMOVING_ERASURE_LEVEL: Final = 6
+"""The level of transactions that erase an agent and remove it."""
 
 
 def needed_by(transaction: Transaction) -> int:
@@ -62,6 +66,8 @@ def needed_by(transaction: Transaction) -> int:
     operations = transaction.operations
     if operations and operations[0].namespace == NAMESPACE:
         return QUOTA_LEVEL if has_quota_or_owner(operations[0]) else ACCESS_LEVEL
+    if erases_and_removes(transaction):
+        return REMOVING_ERASURE_LEVEL
     if names_own_commit(transaction):
         return OWN_COMMIT_LEVEL
     return max([ACTION_LEVELS[operation.action] for operation in operations], default=1)

@@ -330,6 +330,8 @@ class Event(Struct, frozen=True, gc=False):
     trimmed_before: tuple[int, bytes] = (0, b"")
     """For readers that want proofs, if the events before it are no longer kept: the first of them,
     and the hash before that one."""
+    erases_through: int = 0
+    """Of an ancestor's erasure among a fork's events: the last commit_ts inherited from it."""
 
     @property
     def commit_ts(self) -> int:

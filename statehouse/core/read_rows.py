@@ -137,6 +137,25 @@ class DiffRow(Struct, frozen=True, gc=False):
     b: Record | None
 
 
+class ErasureRow(Struct, frozen=True, gc=False):
+    """The values that one agent holds under the keys of an erasure."""
+
+    agent_id: str
+    relation: str
+    """One of "self", "newer", "ancestor", "fork" or "merge"; see history.proto."""
+    key_count: int
+    version_count: int
+    keys: tuple[str, ...]
+    """The first few."""
+    removed: bool
+    reused: bool = False
+    """Of a fork: its name also had a generation that does not descend from the erased agent."""
+    found: bool = False
+    """Of "self": the agent ever wrote or inherited such a key."""
+    incomplete: bool = False
+    """Of "self": there may be copies that have no row."""
+
+
 class VerifyRow(Struct, frozen=True, gc=False):
     """Progress or result of a check of the record."""
 

@@ -256,11 +256,7 @@ def _check_mark(operation: Operation, field: str) -> None:
     elif isinstance(mark, marks.Label):
         check_name(mark.name, field, "mark.label.name")
     elif isinstance(mark, marks.Erasure):
-        for name, what in ((mark.key, "key"), (mark.prefix, "prefix")):
-            if name:
-                check_name(name, field, f"mark.erasure.{what}")
-        if mark.key and mark.prefix:
-            raise _invalid(f"{field}mark.erasure has a key and a prefix; give one of them")
+        check_erasure(mark, f"{field}mark.")
     elif isinstance(mark, marks.Lease):
         if mark.name:
             check_name(mark.name, field, "mark.lease.name")
@@ -272,6 +268,15 @@ def _check_mark(operation: Operation, field: str) -> None:
             check_name(mark.agent_id, field, "mark.cursor.agent_id")
         if mark.prefix:
             check_name(mark.prefix, field, "mark.cursor.prefix")
+
+
+def check_erasure(erasure: marks.Erasure, field: str) -> None:
+    """Checks the names in an erasure; `field` precedes "erasure" in errors."""
+    for name, what in ((erasure.key, "key"), (erasure.prefix, "prefix")):
+        if name:
+            check_name(name, field, f"erasure.{what}")
+    if erasure.key and erasure.prefix:
+        raise _invalid(f"{field}erasure has a key and a prefix; give one of them")
 
 
 def _check_action(operation: Operation, field: str, operations: int) -> None:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from statehouse.core.errors import Failure, Reason
-from statehouse.core.marks import Erasure
+from statehouse.core.marks import Erasure, Mark, Removal
 from statehouse.core.model import Refused
 from statehouse.node.new_cluster import RecoveryRefused, append, commit_mark
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class PastErasure(Struct, frozen=True):
-    """What `statehousectl -o json erase` wrote about an erasure."""
+    """An erasure as the SDK's `Erased.to_dict()` and `statehousectl -o json erase` give it."""
 
     namespace: str
     agent: str
@@ -30,24 +30,35 @@ class PastErasure(Struct, frozen=True):
     prefix: str = ""
     before: int = 0
     reason: str = ""
+    removed: bool = False
+    dry_run: bool = False
+    forks: tuple[PastErasure, ...] = ()
 
 
 def read_list(path: Path) -> list[PastErasure]:
-    """Reads a file of JSON documents, one after the other. Raises RecoveryRefused or OSError."""
+    """Reads JSON documents, each an erasure or an array. Raises RecoveryRefused or OSError."""
     text = path.read_text("utf-8", errors="replace").strip()
     decode = json.JSONDecoder().raw_decode
-    erasures = []
+    erasures: list[PastErasure] = []
     while text:
         try:
             document, end = decode(text)
-            erasures.append(msgspec.convert(document, PastErasure))
+            entries = document if isinstance(document, list) else [document]
+            erasures.extend(_checked(msgspec.convert(entry, PastErasure)) for entry in entries)
         except (ValueError, msgspec.ValidationError) as error:
             raise RecoveryRefused(
                 f"{path} is no list of erasures: number {len(erasures) + 1} in it has a fault: "
-                f"{error}; it holds what `statehousectl -o json erase` wrote"
+                f"{error}; it holds what `statehousectl -o json erase` wrote, or the "
+                "JSON of `erase(...).to_dict()`"
             ) from None
         text = text[end:].lstrip()
-    return erasures
+    return [each for erasure in erasures for each in (*erasure.forks, erasure)]
+
+
+def _checked(erasure: PastErasure) -> PastErasure:
+    if erasure.dry_run:
+        raise ValueError("it is a dry run, which erased nothing")
+    return erasure
 
 
 def erase_again(store: StateStore, erasures: Iterable[PastErasure]) -> None:
@@ -59,17 +70,20 @@ def erase_again(store: StateStore, erasures: Iterable[PastErasure]) -> None:
     missing = (one for one in erasures if one.commit_ts > last)
     for erasure in sorted(missing, key=lambda one: one.commit_ts):
         before = erasure.before if erasure.before <= last else 0
-        mark = Erasure(erasure.key, erasure.prefix, before)
-        try:
-            answer = commit_mark(store, erasure.namespace, erasure.agent, mark, erasure.reason)
-        except Failure as error:
-            raise _refused(erasure, str(error)) from None
-        if isinstance(answer, Refused):
-            if answer.reason == Reason.AGENT_NOT_FOUND:
-                continue
-            raise _refused(erasure, answer.message)
+        _commit(store, erasure, Erasure(erasure.key, erasure.prefix, before))
         while store.head.erasures:
             append(store)
+        if erasure.removed:
+            _commit(store, erasure, Removal())
+
+
+def _commit(store: StateStore, erasure: PastErasure, mark: Mark) -> None:
+    try:
+        answer = commit_mark(store, erasure.namespace, erasure.agent, mark, erasure.reason)
+    except Failure as error:
+        raise _refused(erasure, str(error)) from None
+    if isinstance(answer, Refused) and answer.reason != Reason.AGENT_NOT_FOUND:
+        raise _refused(erasure, answer.message)
 
 
 def _refused(erasure: PastErasure, why: str) -> RecoveryRefused:

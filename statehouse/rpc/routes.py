@@ -79,6 +79,9 @@ def history_handlers(
         "ListCursors": make.stream(method["ListCursors"], history.list_cursors, names_caller=True),
         "ListRules": make.read(method["ListRules"], history.list_rules),
         "PreviewRule": make.stream(method["PreviewRule"], history.preview_rule),
+        "PreviewErasure": make.stream(
+            method["PreviewErasure"], history.preview_erasure, names_caller=True
+        ),
         "Verify": make.stream(method["Verify"], history.verify),
     }
 

@@ -30,7 +30,7 @@ from statehouse.storage.event_values import salt_of, value_of, with_values
 from statehouse.storage.table_rows import YieldPoint, lost, rows_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from statehouse.core.model import EventBody, EventOperationRow
     from statehouse.storage.agents.lineage import Level, Lineage
@@ -60,6 +60,8 @@ class Scope:
     prefix: str = ""
     other_lives: tuple[tuple[str, int, int], ...] = ()
     """Agents with earlier lives that do not count: those after one commit_ts, up to another."""
+    later_erasures: Collection[int] = ()
+    """The commits in which ancestors erased values after the fork left them."""
 
     def reach(self, rows: Rows) -> int:
         """The last event in scope that is missing, or misses a value."""
@@ -81,6 +83,9 @@ class Scope:
         """The event's operations that are in scope."""
         rows: Sequence[EventOperationRow] = body.operations
         namespace, agents = self.namespace, self.agents
+        if body.commit_ts in self.later_erasures:
+            # A removal may follow the erasure, and does not affect forks.
+            return rows[:1]
         if agents is not None:
             through = agents.get
             rows = [
@@ -97,7 +102,10 @@ class Scope:
                 if namespace in (None, row.namespace) and row.agent_id[:1] != marks.PREFIX
             ]
         if self.prefix:
-            rows = [row for row in rows if row.key.startswith(self.prefix)]
+            # Forks, removals and erasures change keys that they do not name.
+            rows = [
+                row for row in rows if row.key.startswith(self.prefix) or row.key in marks.FOR_EVER
+            ]
         return rows
 
     def _is_of_other_life(self, row: EventOperationRow, commit_ts: int) -> bool:
@@ -109,7 +117,7 @@ class Scope:
     def chooser(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
         """Returns a function like `operations` that is faster for events with a single write."""
         choose, namespace = self.operations, self.namespace
-        if self.agents is None or self.prefix or self.other_lives:
+        if self.agents is None or self.prefix or self.other_lives or self.later_erasures:
             return choose
         through = self.agents.get
 
@@ -307,6 +315,25 @@ class Events:
             after = min(sample[0] + stretch - 1, last)
             yield from self.every(sample[0], after)
             numbers = self.of_agent(levels, after + 1, last)
+
+    def walk_fork(
+        self,
+        levels: Sequence[Level],
+        erasures: Collection[int],
+        first: int,
+        last: int,
+        newest_first: bool,
+    ) -> Iterator[bytes]:
+        """As `walk_agent`, with the rows of its ancestors' later `erasures` in between."""
+        for commit_ts in sorted(erasures, reverse=newest_first):
+            if newest_first:
+                yield from self.walk_agent(levels, commit_ts + 1, last, newest_first)
+                last = commit_ts - 1
+            else:
+                yield from self.walk_agent(levels, first, commit_ts - 1)
+                first = commit_ts + 1
+            yield self.row(commit_ts)
+        yield from self.walk_agent(levels, first, last, newest_first)
 
     def of_agent(
         self, levels: Sequence[Level], first: int, last: int, newest_first: bool = False

@@ -26,6 +26,8 @@ from statehouse.core.read_rows import (
     KeyBlame,
     VersionRow,
 )
+from statehouse.storage.agents.erased_events import masked_event
+from statehouse.storage.agents.records import masked
 from statehouse.storage.agents.stretch import Stretch, side_by_side
 from statehouse.storage.causes import CauseSearch, FieldOrigins, merge_source
 from statehouse.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
@@ -98,7 +100,7 @@ class History:
             for place in self._records.walk(prefix, begin, end, newest_first):
                 if place[1][1] <= since:
                     continue  # It stands for trimmed versions of an earlier generation.
-                yield self._records.record_or_trimmed(key, place), level.agent_id
+                yield self._records.record_or_trimmed(key, masked(place, level)), level.agent_id
                 self._records.check_gap(prefix, place[1][1] - 1)
 
     def _version_row(self, record: Record, writer: str) -> VersionRow:
@@ -196,6 +198,7 @@ class History:
         """
         start = place[1][1]
         shown = self._writers(namespace, agent_id, key, at)
+        levels = self._lineage.last_levels(namespace, agent_id, at)
         search = CauseSearch(start, key, limit)
         while (cause := search.next()) is not None:
             event = self._events.without_values(cause.commit_ts)
@@ -212,7 +215,7 @@ class History:
             source = merge_source(event.metadata)
             if source is not None and _is_shown(event, shown):
                 shown |= self._writers(namespace, source.agent_id, key, source.commit_ts)
-            event = self._with_values(event, shown, cause)
+            event = masked_event(self._with_values(event, shown, cause), levels)
             yield ExplainedCommit(event, tuple(reads), cause.distance)
 
     def _writers(self, namespace: str, agent_id: str, key: str, at: int) -> dict[_Names, int]:

@@ -9,6 +9,7 @@ batch.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -16,9 +17,12 @@ from statehouse.core import lives
 from statehouse.core.apply.forgetting.trimmed import decode_fold, fold_at, is_fold, sweep_of
 from statehouse.core.codec import HASH_BYTES
 from statehouse.core.keys import Table, agent_key, last_name, namespace_key, number_of, u64
+from statehouse.core.levels import MASKED_ERASURE_LEVEL
 from statehouse.core.model import Event, EventBody, Kind, Metadata
 from statehouse.core.read_rows import AgentRow
 from statehouse.storage.agents.activity import Activity
+from statehouse.storage.agents.erased_events import later_erasures, with_erasures
+from statehouse.storage.agents.erasure_preview import ErasurePreview
 from statehouse.storage.agents.gaps import Gaps
 from statehouse.storage.agents.lineage import Lineage, followed
 from statehouse.storage.agents.marked import MarkReads
@@ -30,15 +34,18 @@ from statehouse.storage.agents.trims import folded_event, last_by
 from statehouse.storage.events import Events
 from statehouse.storage.history import History
 from statehouse.storage.proofs.reads import ProofReads
+from statehouse.storage.table_rows import YieldPoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from statehouse.core.apply.forgetting.trimmed import Sweep
     from statehouse.core.codec import Head
+    from statehouse.core.marks import Erasure
     from statehouse.core.model import Record
     from statehouse.core.read_rows import (
         DiffRow,
+        ErasureRow,
         ExplainedCommit,
         ForkRow,
         KeyBlame,
@@ -81,6 +88,7 @@ class StateView(MarkReads, ProofReads):
             removals=head.removals > 0,
             erasures=head.erasures > 0,
             trims=head.trimmed > 0 or head.rules > 0,
+            masks=head.level >= MASKED_ERASURE_LEVEL,
         )
         self._records = Records(rows, head.commit_ts, self._lineage, gaps or Gaps())
         self._proven = set() if proven is None else proven
@@ -188,6 +196,35 @@ class StateView(MarkReads, ProofReads):
             if 0 < life.first_commit_ts <= self.commit_ts:
                 yield AgentRow(last_name(key, len(inside)), life.first_commit_ts)
 
+    def removed_agents(
+        self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
+    ) -> Iterator[AgentRow | None]:
+        """Yields the agents that were removed and whose names are not in use, ordered as `keys`."""
+        inside = namespace_key(namespace)
+        yield_point = YieldPoint()
+        for key, row in Stretch(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
+            agent_id = last_name(key, len(inside))
+            if (
+                lives.decode_agent(row).removed_at
+                and self.removed_at(namespace, agent_id)
+                and self._lineage.life(key, self.commit_ts) is None
+            ):
+                yield AgentRow(agent_id, 0)
+            elif yield_point.due():
+                yield None
+
+    def preview_erasure(
+        self, namespace: str, agent_id: str, erasure: Erasure, sees: Callable[[str], bool]
+    ) -> Iterator[ErasureRow | None]:
+        """Yields the related agents that hold values under an erasure's keys, then the agent.
+
+        It reads no values, so it does not wait for erasures that are under way.
+        """
+        masks = self._head.level >= MASKED_ERASURE_LEVEL
+        lineage = Lineage(self._rows, self.commit_ts, masks=masks)
+        preview = ErasurePreview(self._rows, self.commit_ts, lineage, namespace, erasure)
+        return preview.run(agent_id, sees)
+
     def has_agent(self, namespace: str, agent_id: str) -> bool:
         """Whether the agent was ever written to, or is a fork."""
         return self._lineage.has_agent(agent_key(namespace, agent_id))
@@ -282,15 +319,19 @@ class StateView(MarkReads, ProofReads):
         if first > last:
             return iter(())
         events = self._events
-        levels: list[Level] = []
+        lineage: list[Level] = []
         if namespace is not None and agent_id is not None:
-            levels = self._lineage.last_levels(namespace, agent_id, last)
-            if follows:
-                levels = followed(levels, first)
+            lineage = self._lineage.last_levels(namespace, agent_id, last)
+        levels = followed(lineage, first) if follows and lineage else lineage
+        # A follower that is still in an earlier generation has inherited nothing from these yet.
+        begin = first if levels is lineage else lineage[0].since + 1
+        later = later_erasures(self._rows, lineage, begin, last)
         if namespace is not None and run_id:
             walk = events.walk_run(namespace, run_id, first, last, newest_first)
         elif caused_by:
             walk = events.walk_caused(caused_by, first, last, newest_first)
+        elif later:
+            walk = events.walk_fork(levels, later, first, last, newest_first)
         elif levels:
             walk = events.walk_agent(levels, first, last, newest_first)
         else:
@@ -298,14 +339,16 @@ class StateView(MarkReads, ProofReads):
         scope = events.scope(namespace, levels, prefix)
         found = events.select(
             walk,
-            scope,
+            replace(scope, later_erasures=later) if later else scope,
             with_proof=with_proof,
             read_ahead=read_ahead,
             complete=(first, last) if complete else None,
         )
-        if not (with_reads or with_before):
-            return found
-        return self._history.with_context(found, reads=with_reads, before=with_before)
+        if with_reads or with_before:
+            found = self._history.with_context(found, reads=with_reads, before=with_before)
+        if prefix or len(lineage) > 1:
+            found = with_erasures(self._rows, found, lineage, later, prefix)
+        return found
 
     def links(self, start_ts: int = 1, end_ts: int | None = None) -> Iterator[Event]:
         """Yields all events for a check of the chain: commit_ts, hashes and canonical bytes.

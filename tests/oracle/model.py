@@ -7,6 +7,8 @@ indexed, nothing is encoded; every read looks at the whole history. A fork is a 
 from __future__ import annotations
 
 import json
+from copy import copy
+from itertools import chain
 
 from statehouse.core import limits, marks
 from statehouse.core.errors import Reason
@@ -29,6 +31,18 @@ class Version:
         self.kind, self.value = self.told = operation.kind, operation.value
         self.version, self.commit_ts, self.time_us = version, commit_ts, time_us
         self.erased = False
+        self.read_through = ()  # the lives that hold it: the writer's, then the forks' in turn
+
+    def inherited_by(self, life):
+        """A fork's own copy: erasing it leaves the original."""
+        inherited = copy(self)
+        inherited.read_through = (*self.read_through, life)
+        return inherited
+
+    def is_selected(self, key, prefix, before):
+        name = self.name[2]
+        is_meant = name == key if key else name.startswith(prefix) and name[:1] != "\x00"
+        return is_meant and self.commit_ts < before
 
     def erase(self):
         """Its event still tells the kind."""
@@ -61,6 +75,7 @@ class Model:
         self.gone = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
+        self.erasures = []  # (the version of its mark, the lives it reached, (key, prefix, before))
 
     @property
     def commit_ts(self):
@@ -124,24 +139,27 @@ class Model:
             life.begun = life.begun or commit_ts
             if operation.key == marks.FORK:
                 life.fork = parent, point = json.loads(operation.value)
-                life.versions = self.agent(name[0], parent, point, self.commit_ts)
+                inherited = self.agent(name[0], parent, point, self.commit_ts)
+                life.versions = [version.inherited_by(life) for version in inherited]
             # An erasure between two lives belongs to neither.
             before = [one for one in self.versions if one.name == name]
             before = [one.version for one in before if one.commit_ts > lives[-1].after]
             before += [one.version for one in life.versions if one.name[2] == name[2]]
             numbers.append(max([lives[-1].version, *before]) + 1)
             self.versions.append(Version(operation, numbers[-1], commit_ts, time_us))
+            self.versions[-1].read_through = (life,)
             life.versions.append(self.versions[-1])
             if operation.key == marks.ERASED:
-                self._erase(name[:2], life, *json.loads(operation.value))
+                removes = made.operations[-1].key == marks.REMOVED
+                self._erase(name[:2], life, *json.loads(operation.value), removes=removes)
             if operation.key == marks.REMOVED:
                 lives.append(Life(commit_ts, max(one.version for one in self.versions) + 1))
         self.commits.append((commit_ts, time_us, made))
         results = tuple([result for _, result in written if result is not None])
         return Committed(commit_ts, time_us, tuple(numbers), results)
 
-    def _erase(self, agent, life, key, prefix, before):
-        """Forgets what was written to the agent; a key that holds such a value is deleted."""
+    def _erase(self, agent, life, key, prefix, before, *, removes):
+        """Forgets what is read through the agent; a key that holds such a value is deleted."""
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
         before = before or commit_ts
@@ -150,15 +168,17 @@ class Model:
             for record in self.scan(*agent, prefix, commit_ts)
             if record.commit_ts < before and record.key == (key or record.key)
         ]
-        for one in self.versions:
-            name = one.name[2]
-            is_meant = name == key if key else name.startswith(prefix) and name[:1] != "\x00"
-            if one.name[:2] == agent and is_meant and one.kind and one.commit_ts < before:
-                one.erase()
-        for record in held:
+        lives = {generation for generation in self.lives[agent] if generation.begun}
+        self.erasures.append((self.versions[-1], lives, (key, prefix, before)))
+        for generation in chain.from_iterable(self.lives.values()):
+            for version in generation.versions:
+                is_reached = not lives.isdisjoint(version.read_through)
+                if is_reached and version.kind and version.is_selected(key, prefix, before):
+                    version.erase()
+        for record in () if removes else held:
             deleted = Operation(*agent, record.key, 0, b"")
             self.versions.append(Version(deleted, record.version + 1, commit_ts, time_us))
-            self.versions[-1].told = None
+            self.versions[-1].told, self.versions[-1].read_through = None, (life,)
             life.versions.append(self.versions[-1])
 
     def _forget(self, time_us):

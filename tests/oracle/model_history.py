@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from statehouse.core import marks
 from statehouse.core.model import Expectation, Kind
 from tests.oracle.model_refusals import is_read
 
@@ -25,8 +26,8 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
             continue
         operations = [
             (one.name, one.version, *one.told)
-            for one in _in_scope(model, commit_ts, until, last, namespace, agent_id)
-            if not prefix or (one.name[2].startswith(prefix) and one.name[1][:1] != "\x00")
+            for one in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
+            if not prefix or _affects(one, prefix)
         ]
         if operations or (namespace is None and not prefix):
             found.append((commit_ts, time_us, made.txn_id, operations))
@@ -38,9 +39,37 @@ def _of_run(model, commit_ts, namespace, run_id):
     return model.commits[commit_ts - 1][2].metadata.run_id == run_id and namespace in touched
 
 
-def _in_scope(model, commit_ts, until, last, namespace, agent_id):
+def _affects(version, prefix):
+    """Whether an operation may change a key with this prefix."""
+    _, agent_id, key = version.name
+    if key == marks.ERASED:
+        erased_key, erased_prefix, _ = json.loads(version.value)
+        if erased_key:
+            return erased_key.startswith(prefix)
+        return erased_prefix.startswith(prefix) or prefix.startswith(erased_prefix)
+    return key in (marks.FORK, marks.REMOVED) or (key.startswith(prefix) and agent_id[:1] != "\x00")
+
+
+def _later_erasures(model, versions, commit_ts, prefix):
+    """The erasure at this commit, if an ancestor made it and it covers one of these versions."""
+    return [
+        erasure
+        for erasure, lives, selection in model.erasures
+        if erasure.commit_ts == commit_ts
+        and all(version.commit_ts != commit_ts for version in versions)
+        and any(
+            version.is_selected(*selection)
+            and version.name[2].startswith(prefix)
+            and not lives.isdisjoint(version.read_through[:-1])
+            for version in versions
+        )
+    ]
+
+
+def _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix):
     if agent_id is not None:
         versions = model.last_versions(namespace, agent_id, until, last)
+        versions += _later_erasures(model, versions, commit_ts, prefix)
     else:
         versions = [
             one

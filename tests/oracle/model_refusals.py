@@ -106,7 +106,8 @@ def _mark_refusal(model, made):
         if operation.key == marks.ERASED:
             if name[:2] not in model.lives:
                 return Reason.AGENT_NOT_FOUND
-            return Reason.FUTURE_POINT if told[2] > model.commit_ts else None
+            if told[2] > model.commit_ts:
+                return Reason.FUTURE_POINT
         if operation.key.startswith(marks.LABEL):
             last = model.get(name, model.commit_ts)
             there = last is not None and last.kind != Kind.TOMBSTONE

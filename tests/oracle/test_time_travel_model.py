@@ -190,6 +190,8 @@ class Drawing:
         if what == "erase":
             before = self._pick(0, 0, self._near())
             scope = self._pick({"key": self._pick(*KEYS)}, {"prefix": "k"}, {})
+            if not (scope or before) and self.sequence % 2:
+                return [mark(Erasure(), **names), mark(Removal(), **names)]
             return [mark(Erasure(**scope, before=before), **names)]
         if what == "label":
             point = self._pick(0, OWN_COMMIT, *[self._near()] * 3)

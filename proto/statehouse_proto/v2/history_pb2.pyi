@@ -1298,6 +1298,122 @@ class ListRulesResponse(_message.Message):
 Global___ListRulesResponse: _TypeAlias = ListRulesResponse  # noqa: Y015
 
 @_typing.final
+class PreviewErasureRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    @_builtins.property
+    def erasure(self) -> _state_pb2.ErasureMark: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        erasure: _state_pb2.ErasureMark | None = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["erasure", b"erasure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_least", b"at_least", "consistency", b"consistency", "erasure", b"erasure", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewErasureRequest: _TypeAlias = PreviewErasureRequest  # noqa: Y015
+
+@_typing.final
+class ErasureReach(_message.Message):
+    """The values that one agent holds under the keys of an erasure, at any point."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    RELATION_FIELD_NUMBER: _builtins.int
+    KEY_COUNT_FIELD_NUMBER: _builtins.int
+    VERSION_COUNT_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    REUSED_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    agent_id: _builtins.str
+    relation: _builtins.str
+    """"self": what the erasure covers, inherited values included.
+    "newer": values of the same agent that `before` leaves.
+    "ancestor": inherited values, which stay readable in the ancestor.
+    "fork": values that a descendant wrote itself; listed even without any, parents first.
+    "merge": values of an agent that it was merged into, or that was merged into it.
+    """
+    key_count: _builtins.int
+    version_count: _builtins.int
+    removed: _builtins.bool
+    reused: _builtins.bool
+    """Of "fork": its name also had a generation that does not descend from the agent."""
+    found: _builtins.bool
+    """Of "self": some generation of the agent wrote or inherited such a key."""
+    incomplete: _builtins.bool
+    """Of "self": agents that the caller may not read hold values, or there are more than 10,000
+    forks or merged agents.
+    """
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first 100 of "self", the first 5 of others."""
+
+    def __init__(
+        self,
+        *,
+        agent_id: _builtins.str = ...,
+        relation: _builtins.str = ...,
+        key_count: _builtins.int = ...,
+        version_count: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        removed: _builtins.bool = ...,
+        reused: _builtins.bool = ...,
+        found: _builtins.bool = ...,
+        incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "found", b"found", "incomplete", b"incomplete", "key_count", b"key_count", "keys", b"keys", "relation", b"relation", "removed", b"removed", "reused", b"reused", "version_count", b"version_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasureReach: _TypeAlias = ErasureReach  # noqa: Y015
+
+@_typing.final
+class PreviewErasureResponse(_message.Message):
+    """"self" comes last. There is no entry at all if the agent never existed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENTS_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    served_at: _builtins.int
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErasureReach]: ...
+    def __init__(
+        self,
+        *,
+        agents: _abc.Iterable[Global___ErasureReach] | None = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewErasureResponse: _TypeAlias = PreviewErasureResponse  # noqa: Y015
+
+@_typing.final
 class PreviewRuleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -290,7 +290,7 @@ Global___CursorMark: _TypeAlias = CursorMark  # noqa: Y015
 @_typing.final
 class RemovalMark(_message.Message):
     """The agent ends with all its keys, labels and leases; its name may be used anew. What it was can
-    still be read at earlier points. The only operation of its transaction.
+    still be read at earlier points. Alone in its transaction, or after an ErasureMark.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -310,7 +310,9 @@ Global___RemovalMark: _TypeAlias = RemovalMark  # noqa: Y015
 class ErasureMark(_message.Message):
     """Values of the agent are forgotten, at every point and in its forks: those of one key, or of all
     with a prefix. Until that is done, nobody reads or writes the agent. What was written stays
-    provable by its salted digest. The only operation of its transaction.
+    provable by its salted digest. Values that the agent inherits are hidden from it and its forks,
+    and stay in the ancestor. Alone in its transaction; if it erases everything, a RemovalMark of
+    the same agent may follow.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -318,20 +320,26 @@ class ErasureMark(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
+    THROUGH_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     prefix: _builtins.str
     before: _builtins.int
     """Only what earlier commits wrote; 0: everything so far."""
+    through: _builtins.int
+    """Only in the replay of a fork, for an ancestor's later erasure: the last commit_ts that the fork
+    inherits from that ancestor. Later versions are not affected. The event's hash does not cover it.
+    """
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         prefix: _builtins.str = ...,
         before: _builtins.int = ...,
+        through: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "key", b"key", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "key", b"key", "prefix", b"prefix", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1589,12 +1597,15 @@ class ListAgentsRequest(_message.Message):
     PAGE_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
     LIVE_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
     prefix: _builtins.str
     at_least: _builtins.int
     live: _builtins.bool
     """Only agents of which any key holds a value."""
+    removed: _builtins.bool
+    """Instead of the existing agents, the removed ones whose names are not in use; first_commit_ts is 0."""
     @_builtins.property
     def page(self) -> Global___Page: ...
     def __init__(
@@ -1606,10 +1617,11 @@ class ListAgentsRequest(_message.Message):
         page: Global___Page | None = ...,
         at_least: _builtins.int = ...,
         live: _builtins.bool = ...,
+        removed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least", "consistency", b"consistency", "live", b"live", "namespace", b"namespace", "page", b"page", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least", "consistency", b"consistency", "live", b"live", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "removed", b"removed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

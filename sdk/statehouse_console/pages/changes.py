@@ -6,10 +6,12 @@ with all that was typed.
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from starlette.responses import RedirectResponse
+from starlette.responses import RedirectResponse, Response
 from statehouse_sdk import ConflictError, InvalidRequestError, Preview, StatehouseError, values
 from statehouse_sdk.managed import check_unmanaged
 
@@ -20,14 +22,14 @@ from statehouse_console.visit import number_in
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from starlette.responses import Response
+    from statehouse_sdk import Erased
 
     from statehouse_console.visit import Visit
 
 ERASE_WAIT_S: Final = 3.0
 Form = dict[str, str]
-Done = tuple[int | None, str]
-"""The commit, and where to go."""
+Done = tuple[int | None, str | Response]
+"""The commit, and where to go or what to show."""
 
 
 async def _fork(visit: Visit, form: Form, about: dict[str, Any]) -> Done:
@@ -93,11 +95,16 @@ async def _restore(visit: Visit, _: Form, about: dict[str, Any]) -> Done:
     return commit_ts, visit.link("agent", id=agent_id)
 
 
+async def _erasure(visit: Visit, **options: Any) -> Erased:
+    """Erases the key, or everything; a missing key must not mean everything."""
+    what = {"everything": True} if visit.text("do") == "erase-all" else {"key": visit.text("key")}
+    return await visit.console.client.erase(visit.text("id"), **what | options)
+
+
 async def _erase(visit: Visit, _: Form, about: dict[str, Any]) -> Done:
-    agent_id, key = visit.text("id"), visit.text("key")
-    client = visit.console.client
-    erased = await client.erase(agent_id, key=key, wait_s=ERASE_WAIT_S, **about)
-    return erased.commit_ts, visit.link("key", id=agent_id, key=key)
+    erased = await _erasure(visit, wait_s=ERASE_WAIT_S, **about)
+    record = json.dumps(erased.to_dict())
+    return erased.commit_ts, visit.page("erased.html", erased=erased, record=record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +172,14 @@ CHANGES: Final = {
         " members clear their disks. Names and reasons stay. This cannot be taken back.",
         is_final=True,
     ),
+    "erase-all": Change(
+        "Erase all values",
+        "Erase for ever",
+        _erase,
+        "Nobody will read any value that this agent ever had, neither here nor in forks, and all"
+        " members clear their disks. Names and reasons stay. This cannot be taken back.",
+        is_final=True,
+    ),
 }
 
 
@@ -178,7 +193,7 @@ async def show(visit: Visit) -> Response:
     if visit.request.method == "POST":
         try:
             form = await read_form(visit)
-            commit_ts, address = await change.run(visit, form, metadata(visit, form))
+            commit_ts, result = await change.run(visit, form, metadata(visit, form))
         except StatehouseError as refused:
             error = str(refused)
             if isinstance(refused, ConflictError):
@@ -186,7 +201,12 @@ async def show(visit: Visit) -> Response:
                 form.pop("version", None)
         else:
             await seen(visit, commit_ts)
-            return RedirectResponse(address, 303)
+            return RedirectResponse(result, 303) if isinstance(result, str) else result
+    erased = None
+    if change.run is _erase:
+        # Submitting the form reports the same error.
+        with suppress(StatehouseError):
+            erased = await _erasure(visit, dry_run=True, namespace=visit.namespace)
     value, version, hint = await _present(visit)
     return visit.page(
         "change.html",
@@ -194,6 +214,7 @@ async def show(visit: Visit) -> Response:
         agent_id=visit.text("id"),
         at=visit.text("at"),
         change=change,
+        erased=erased,
         error=error,
         form=form,
         hint=hint,

@@ -1,26 +1,22 @@
-"""Sets labels, rules, users and roles, makes forks, removes, erases: each by a transaction."""
+"""Sets labels, rules, users and roles, makes forks and removes agents: each by a transaction."""
 
 from __future__ import annotations
 
-from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from statehouse_proto.v2 import access_pb2
-from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse_sdk import errors
-from statehouse_sdk.calls import cluster, history, reads, replay
-from statehouse_sdk.calls.erasure_progress import wait_until_cleared
+from statehouse_sdk.calls import history, reads
 from statehouse_sdk.models.cluster import Access
 from statehouse_sdk.models.events import (
     CursorMark,
-    ErasureMark,
     ForkMark,
     LabelMark,
     RemovalMark,
 )
 from statehouse_sdk.models.history import ForkPoint, RetentionPreview
-from statehouse_sdk.wire import commits, decode, requests
+from statehouse_sdk.wire import decode, requests
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,7 +24,7 @@ if TYPE_CHECKING:
     from statehouse_proto.v2 import history_pb2 as wire
 
     from statehouse_sdk.calls.transaction import TransactionBuffer
-    from statehouse_sdk.models.cluster import Erased, User
+    from statehouse_sdk.models.cluster import User
     from statehouse_sdk.models.events import RoleMark, UserMark
     from statehouse_sdk.models.history import RetentionRule
     from statehouse_sdk.models.state import At
@@ -100,60 +96,13 @@ async def committed(session: Session, tx: TransactionBuffer, what: str, advice: 
         raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None
 
 
-# -- Removing and erasing
+# -- Removing
 
 
 async def remove_agent(session: Session, tx: TransactionBuffer, agent_id: str) -> int:
     """Removes an agent with all its keys; returns the commit_ts."""
     tx._mark(agent_id, RemovalMark())
     return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
-
-
-async def erase(
-    session: Session,
-    tx: TransactionBuffer,
-    agent_id: str,
-    what: ErasureMark,
-    wait_s: float,
-    on_progress: Callable[[Erased], None] | None = None,
-) -> Erased:
-    """Erases values, and waits until no member has them on its disk."""
-    requests.checked_number(what.before, "before")
-    if what.key:
-        await _require_key(session, tx.namespace, agent_id, what.key)
-    elif what.prefix:
-        await _require_prefix(session, tx.namespace, agent_id, what.prefix)
-    members = (await cluster.status(session, None)).members
-    tx._mark(agent_id, what)
-    advice = "erase again: that does no harm"
-    commit_ts = await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)
-    return await wait_until_cleared(session, commit_ts, members, wait_s, on_progress)
-
-
-async def _require_key(session: Session, namespace: str, agent_id: str, key: str) -> None:
-    """Refuses a key that never existed: a typing error must not look like an erasure."""
-    place = commits.place(namespace, agent_id, key)
-    if (await reads.get_place(session, place, key, None)).version == 0:
-        raise errors.NotFoundError(
-            f"agent {agent_id!r} of namespace {namespace!r} never had a key {key!r}, so nothing was"
-            " erased; check their names"
-        )
-
-
-async def _require_prefix(session: Session, namespace: str, agent_id: str, prefix: str) -> None:
-    """Refuses a prefix that no key ever had, for the same reason."""
-    names: dict[str, Any] = {"namespace": namespace, "agent_id": agent_id, "prefix": prefix}
-    live = requests.build(state.ListKeysRequest, page=state.Page(limit=1), **names)
-    if await reads.items(session, live, "keys"):
-        return
-    # Those that were deleted or erased are in the agent's events.
-    async with aclosing(replay.events(session, requests.replay(**names, limit=1))) as batches:
-        async for _ in batches:
-            return
-    raise errors.NotFoundError(
-        f"agent {agent_id!r} of namespace {namespace!r} never had a key that begins with"
-        f" {prefix!r}, so nothing was erased; check their names"
-    )
 
 
 # -- Retention

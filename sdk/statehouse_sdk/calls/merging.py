@@ -26,6 +26,7 @@ from statehouse_sdk.models.ancestry import (
     uniform_ranges,
 )
 from statehouse_sdk.models.diff import ABSENT, value_or_absent
+from statehouse_sdk.models.events import ErasureMark
 from statehouse_sdk.models.history import Lineage
 from statehouse_sdk.models.merge import KeyValues, Merge, merge
 from statehouse_sdk.models.merge_steps import merge_steps
@@ -249,11 +250,17 @@ class _Merging:
 
     async def _last_commit(self, state: State) -> int:
         """The last commit that wrote to the agent by then; 0 if there was none."""
-        namespace = self._request.namespace
-        request = requests.replay(namespace, state.agent_id, None, state.commit_ts, last=1)
-        async with aclosing(replay.events(self._session, request)) as batches:
-            events = [event async for batch in batches for event in batch]
-        return events[-1].commit_ts if events else 0
+        namespace, end_ts = self._request.namespace, state.commit_ts
+        while True:
+            request = requests.replay(namespace, state.agent_id, None, end_ts, last=1)
+            async with aclosing(replay.events(self._session, request)) as batches:
+                events = [event async for batch in batches for event in batch]
+            if not events:
+                return 0
+            mark = events[-1].operations[0].mark
+            if not (isinstance(mark, ErasureMark) and mark.through):
+                return int(events[-1].commit_ts)
+            end_ts = events[-1].commit_ts - 1  # That commit wrote to an ancestor.
 
     async def _ancestry(self, state: State) -> Ancestry:
         if state not in self._ancestries:

@@ -10,8 +10,11 @@ from statehouse_sdk.cli import output
 from statehouse_sdk.cli.settings import ACTOR, Settings, command, duration, reason_option
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from statehouse_sdk.models.cluster import Erased
 
+_FORKS_SHOWN = 100
 _agents_option = click.option("--agents", default="", help="Only agents with this prefix.")
 _keys_option = click.option("--keys", default="", help="Only keys with this prefix.")
 
@@ -83,12 +86,6 @@ def delete_rule(settings: Settings, agents: str, keys: str) -> None:
     settings.show_commit("deleted", commit_ts)
 
 
-def _given(_context: click.Context, _option: click.Parameter, reason: str) -> str:
-    if not reason.strip():
-        raise click.BadParameter("say why: the record keeps it when the values are gone")
-    return reason
-
-
 def _show_progress(erased: Erased) -> None:
     output.note(
         f"committed at commit_ts {erased.commit_ts}; "
@@ -96,24 +93,63 @@ def _show_progress(erased: Erased) -> None:
     )
 
 
+def _describe(erased: Erased) -> Iterator[str]:
+    """Yields the lines that report an erasure or its dry run."""
+    if erased.dry_run:
+        yield f"would erase {_extent(erased)}"
+        yield from (f"  {key}" for key in erased.keys)
+        if erased.key_count > len(erased.keys):
+            yield f"  and {erased.key_count - len(erased.keys)} more"
+    else:
+        text = f"erased at commit_ts {erased.commit_ts}; gone from the disks of "
+        text += ", ".join(erased.cleared) or "no member yet"
+        if erased.waiting:
+            waiting = ", ".join(erased.waiting)
+            text += f"; not confirmed by {waiting}: each clears its disk when it is up"
+        yield text
+    erase, remain = ("would erase", "would remain") if erased.dry_run else ("erased", "remains")
+    for fork in erased.forks[:_FORKS_SHOWN]:
+        yield f"{erase} in a fork: {_extent(fork)}"
+    if len(erased.forks) > _FORKS_SHOWN:
+        yield f"and in {len(erased.forks) - _FORKS_SHOWN} more forks"
+    for copy in erased.remaining:
+        yield f"{remain}: {copy}"
+    if erased.incomplete:
+        yield "there may be more copies: too many to list, or in agents that you may not read"
+
+
+def _extent(erased: Erased) -> str:
+    text = f"{erased.version_count} version(s) of {erased.key_count} key(s) of agent {erased.agent}"
+    return f"{text}, with its removal" if erased.removed else text
+
+
 @command("agent")
 @click.option("--key", default="", help="Erase the values of this key.")
 @click.option("--prefix", default="", help="Erase those of all keys with this prefix.")
 @click.option("--everything", is_flag=True, help="Erase those of all keys.")
 @click.option("--before", type=click.IntRange(1), help="Only from earlier commits.")
-@click.option("--reason", required=True, callback=_given, help="Why; kept for ever.")
+@click.option("--forks", is_flag=True, help="Also erase what its forks wrote under those keys.")
+@click.option("--remove", is_flag=True, help="With --everything: also remove the agent.")
+@click.option("--dry-run", is_flag=True, help="Only list what would go and what would remain.")
+@click.option("--reason", default="", help="Why; kept for ever. Required, except for a dry run.")
 @click.option("--wait", "wait_s", default=600.0, show_default=True, help="Seconds for all disks.")
 def erase(
     settings: Settings, agent: str, key: str, prefix: str, everything: bool, **options: Any
 ) -> None:
     """Forget values of AGENT for good. At every point, in its forks, and on every disk.
 
-    Names and metadata stay, and so do copies: in merged agents, backups, dumps, and on the disks of
-    removed nodes. Those are yours to find. Exit code 1 if a member has not confirmed when --wait
-    runs out; the erasure has committed then, too.
+    Names and metadata stay. The output names the ancestors, forks and merged agents that may still
+    hold copies; backups, dumps and the disks of removed nodes are yours to find. Exit code 1 if a
+    member has not confirmed when --wait runs out; the erasure has committed then, too.
     """
     if sum(map(bool, (key, prefix, everything))) != 1:
         raise click.UsageError("say what to erase: --key, --prefix or --everything")
+    if options["remove"] and (options["before"] or not everything):
+        raise click.UsageError("--remove needs --everything, and no --before")
+    if not (options["reason"].strip() or options["dry_run"]):
+        raise click.UsageError(
+            "say why with --reason: the record keeps it when the values are gone"
+        )
     what: dict[str, Any] = {"key": key, "prefix": prefix}
     options["before"] = options["before"] or 0
     options["on_progress"] = _show_progress
@@ -122,15 +158,7 @@ def erase(
     except KeyboardInterrupt:
         output.note("Ctrl-C takes no erasure back: erase again to learn if it was made")
         raise
-    text = f"erased at commit_ts {erased.commit_ts}; gone from the disks of "
-    text += ", ".join(erased.cleared) or "no member yet"
-    if erased.waiting:
-        text += (
-            f"; not confirmed by {', '.join(erased.waiting)}: each clears its disk when it is up"
-        )
-    what |= {"namespace": settings.namespace, "agent": agent}
-    what |= {name: options[name] for name in ("before", "reason")}
-    settings.show(what | erased.to_dict(), text)
+    settings.show(erased.to_dict(), "\n".join(_describe(erased)))
     if erased.waiting and options["wait_s"]:
         raise click.exceptions.Exit(output.EXIT_FAILED)
 

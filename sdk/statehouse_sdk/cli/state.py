@@ -95,10 +95,17 @@ def keys(settings: Settings, agent: str, **options: Any) -> None:
 
 @command()
 @click.option("--live", is_flag=True, help="Only those of which any key holds a value.")
-def agents(settings: Settings, live: bool) -> None:
+@click.option("--removed", is_flag=True, help="The removed ones instead; their history is kept.")
+@click.option("--prefix", default="", help="Only names with this prefix.")
+@click.option("--after", default="", help="Only names after this one.")
+@click.option("--limit", type=click.IntRange(1), help="At most this many.")
+def agents(settings: Settings, **options: Any) -> None:
     """List the agents of the namespace."""
-    names = settings.client.list_agents(live=live)
-    settings.show(names, "\n".join(names) or f"Namespace {settings.namespace!r} has no agents.")
+    names = settings.client.list_agents(**options)
+    which = "removed agents" if options["removed"] else "agents"
+    if options["prefix"] or options["after"]:
+        which = f"such {which}"
+    settings.show(names, "\n".join(names) or f"Namespace {settings.namespace!r} has no {which}.")
 
 
 @command(scope=False)

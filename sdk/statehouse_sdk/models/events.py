@@ -116,6 +116,18 @@ class ErasureMark(Facts):
     key: str = ""
     prefix: str = ""
     before: int = 0
+    through: int = 0
+    """If an ancestor erased after the replayed fork began: the last commit_ts inherited from it."""
+
+    def covers(self, key: str, commit_ts: int) -> bool:
+        """Whether this erases a version that the same replay delivered earlier.
+
+        Args:
+            key: The key of that version.
+            commit_ts: The commit that wrote it.
+        """
+        is_selected = key == self.key if self.key else key.startswith(self.prefix)
+        return is_selected and not (0 < self.before <= commit_ts or 0 < self.through < commit_ts)
 
     def __str__(self) -> str:
         which = f"key {self.key}" if self.key else f"keys {self.prefix}*"
@@ -380,10 +392,6 @@ def _records_after(mark: Mark, records: dict[str, StateResult]) -> dict[str, Sta
         return {}
     if not isinstance(mark, ErasureMark):
         return records
-    # What a fork inherited is not erased in its parent's events.
     return {
-        key: record
-        for key, record in records.items()
-        if not (key == mark.key if mark.key else key.startswith(mark.prefix))
-        or 0 < mark.before <= record.commit_ts
+        key: record for key, record in records.items() if not mark.covers(key, record.commit_ts)
     }

@@ -190,9 +190,10 @@ def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
         mark = operation.mark
         if (
             isinstance(mark, ErasureMark)
-            and (operation.namespace, operation.agent_id) == (erased.namespace, erased.agent_id)
-            and (erased.key == mark.key if mark.key else erased.key.startswith(mark.prefix))
-            and commit_ts < (mark.before or event.commit_ts)
+            and operation.namespace == erased.namespace
+            # In the replay of one agent, the erasure of a fork also covers what it inherited.
+            and (operation.agent_id == erased.agent_id or event.agent_id)
+            and mark.covers(erased.key, commit_ts)
         ):
             return True
     return False
@@ -231,6 +232,9 @@ def leaves_out(event: ReplayEvent) -> bool:
         body = body_of(event.proof.body if event.proof else b"")
     except BodyError:
         return False
+    marks = [operation.mark for operation in event.operations]
+    if len(marks) == 1 and isinstance(marks[0], ErasureMark) and marks[0].through:
+        return False  # A fork is not told that its ancestor was removed in the same commit.
     told = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
     did = Counter(operation[:2] for operation in body.operations)
     return bool(did and not told) or any(count != did[scope] for scope, count in told.items())

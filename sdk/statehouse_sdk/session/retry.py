@@ -46,7 +46,7 @@ _READS: Final = (
     "Get GetMany ListKeys Scan ReadMany ListAgents ListNamespaces ListLeases WaitForLease Replay"
     " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Diff ListLabels Lineage"
     " GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess ReplayAccess"
-    " Status CopyState"
+    " PreviewErasure Status CopyState"
 )
 
 RULES: Final[dict[str, Rule]] = {

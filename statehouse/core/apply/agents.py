@@ -9,6 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse.core import limits, lives
+from statehouse.core.apply.forgetting.erasing import completed_erasures
+from statehouse.core.erasures import NO_MASK
 from statehouse.core.errors import InvariantViolation
 from statehouse.core.keys import (
     Table,
@@ -19,11 +21,13 @@ from statehouse.core.keys import (
     terminated,
     u64,
 )
+from statehouse.core.levels import MASKED_ERASURE_LEVEL
 from statehouse.core.lives import AgentFacts
 from statehouse.core.marks import LEASE
 
 if TYPE_CHECKING:
     from statehouse.core.apply.records import Records, Version
+    from statehouse.core.erasures import Mask
     from statehouse.core.view import Put, StoredRows
 
 
@@ -56,7 +60,9 @@ class Agents:
         self._ended: dict[bytes, list[tuple[int, AgentFacts]]] = {}
         """The lives that this apply has ended, each with the commit_ts of the removal."""
         self._ancestries: dict[bytes, Ancestry] = {}
-        self._inherited: dict[bytes, Version | None] = {}
+        self._inherited: dict[bytes, tuple[Version, int] | None] = {}
+        """Each with the index of the ancestor that stores it."""
+        self._masks: dict[bytes, list[Mask]] = {}
         self._made: dict[bytes, list[tuple[int, int]]] = {}
         """The new events of each agent: commit_ts and number."""
         self._looked_through = 0
@@ -126,6 +132,7 @@ class Agents:
         self._facts[agent] = facts
         self._ancestries.pop(agent, None)
         self._inherited.clear()
+        self._masks.pop(agent, None)
         self._puts.append((Table.AGENTS, agent, lives.encode_agent(facts)))
 
     def ancestry(self, agent: bytes) -> Ancestry:
@@ -153,7 +160,7 @@ class Agents:
             ancestors.append(Ancestor(ancestor, bound, life.removed_at))
         return tuple(ancestors)
 
-    def inherited(self, agent: bytes, key: bytes) -> Version | None:
+    def inherited(self, agent: bytes, key: bytes, level: int) -> Version | None:
         """Returns the version that a fork inherits for a key it has not written; None: none.
 
         key: starts with the agent's key. Leases are never inherited: a fork copies a moment.
@@ -161,16 +168,37 @@ class Agents:
         life = self.life(agent)
         if life is None or life.parent_id is None or key.startswith(_LEASE, len(agent)):
             return None
+        name = key[len(agent) :]
         if key not in self._inherited:
-            name = key[len(agent) :]
-            version = None
-            for ancestor, through, since in self.ancestry(agent):
-                version = self._records.at(ancestor + name, through)
-                if version is not None and version[0][1] > since:
-                    break
-                version = None
-            self._inherited[key] = version
-        return self._inherited[key]
+            self._inherited[key] = self._find_inherited(agent, name)
+        found = self._inherited[key]
+        if found is None:
+            return None
+        version, index = found
+        if level < MASKED_ERASURE_LEVEL:
+            return version
+        return self._masks_of(agent)[index].erased(name, version[0]) or version
+
+    def _find_inherited(self, agent: bytes, name: bytes) -> tuple[Version, int] | None:
+        for index, (ancestor, through, since) in enumerate(self.ancestry(agent)):
+            version = self._records.at(ancestor + name, through)
+            if version is not None and version[0][1] > since:
+                return version, index
+        return None
+
+    def _masks_of(self, agent: bytes) -> list[Mask]:
+        """Returns the mask through which a fork reads each of its ancestors."""
+        if agent not in self._masks:
+            ancestry = self.ancestry(agent)
+            forks = [(agent, self.life(agent))]
+            forks += [(fork, self.life_at(fork, through)) for fork, through, _ in ancestry[:-1]]
+            mask, masks = NO_MASK, []
+            for fork, life in forks:
+                began = 0 if life is None else life.first_commit_ts
+                mask = mask.extended(completed_erasures(self._rows, fork, began))
+                masks.append(mask)
+            self._masks[agent] = masks
+        return self._masks[agent]
 
     def events_at(self, agent: bytes, commit_ts: int) -> int:
         """Counts the events of an agent up to `commit_ts`, its ancestors' included."""

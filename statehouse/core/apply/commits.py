@@ -293,7 +293,7 @@ class Commits:
         life = self.agents.life(agent)
         if own is not None and (life is None or own[1] > life.removed_at):
             return own
-        inherited = self.agents.inherited(agent, key)
+        inherited = self.agents.inherited(agent, key, self.level)
         if inherited is not None:
             return inherited[0]
         if life is None or not life.removed_at:
@@ -307,7 +307,7 @@ class Commits:
             return None
         if latest[2] == _TOMBSTONE:
             return latest, _DELETED
-        inherited = self.agents.inherited(agent, key)
+        inherited = self.agents.inherited(agent, key, self.level)
         if inherited is not None and inherited[0] == latest:
             return inherited
         return latest, self.records.row(key, latest[1], latest[0])

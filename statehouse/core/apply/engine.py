@@ -164,6 +164,9 @@ class Engine:
             is_access = transaction.operations[0].namespace == access.NAMESPACE
             if is_access and self._level < levels.needed_by(transaction):
                 fault = levels.too_early(self._level)
+        is_early = self._level < levels.REMOVING_ERASURE_LEVEL
+        if marked and fault is None and is_early and marks.erases_and_removes(transaction):
+            fault = levels.too_early(self._level)
         if fault is not None:
             return refusals.invalid(fault)
         if marked and transaction.operations[0].action == Action.RENEW:
@@ -228,10 +231,10 @@ class Engine:
         if marked:
             self._set_marks(operations, index)
         answer = commits.commit(transaction, operations, commits.salts, user)
-        if marked and operations[0].key == marks.REMOVED:
-            self._remove(operations[0])
-        elif marked and operations[0].key == marks.ERASED:
+        if marked and operations[0].key == marks.ERASED:
             self._begin_erasure(operations[0], answer)
+        if marked and operations[-1].key == marks.REMOVED:
+            self._remove(operations[-1])
         return answer
 
     def _commit_actions(

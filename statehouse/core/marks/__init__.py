@@ -149,7 +149,7 @@ class Rule(Struct, frozen=True, gc=False):
 Mark = Label | Fork | Removal | Erasure | Lease | Cursor | Rule | AccessMark
 
 _ALONE = Fork | Removal | Erasure | Rule | AccessMark
-"""Nothing else goes with these."""
+"""Nothing else goes with these, except as `erases_and_removes` allows."""
 
 
 def operation_of(namespace: str, agent_id: str, mark: Mark) -> Operation:
@@ -208,6 +208,15 @@ def with_own_commit(transaction: Transaction, commit_ts: int) -> Transaction:
     return structs.replace(transaction, operations=tuple(operations))
 
 
+def erases_and_removes(transaction: Transaction) -> bool:
+    """Whether a transaction erases everything of an agent, and then removes it."""
+    if len(transaction.operations) != 2:
+        return False
+    erasure, removal = transaction.operations
+    agent = removal.namespace, removal.agent_id
+    return removal.key == REMOVED and erasure == operation_of(*agent, Erasure())
+
+
 def is_mark(agent_id: str, key: str) -> bool:
     """Whether these are the names of a mark."""
     return key[:1] == PREFIX or agent_id[:1] == PREFIX
@@ -232,7 +241,8 @@ def fault_of(transaction: Transaction) -> str | None:
             return str(error)
         if (operation.namespace == access.NAMESPACE) != isinstance(mark, AccessMark):
             return f"no {display_name(operation.agent_id, operation.key)} is kept there"
-        if isinstance(mark, _ALONE) and len(transaction.operations) > 1:
+        is_alone = len(transaction.operations) == 1 or erases_and_removes(transaction)
+        if isinstance(mark, _ALONE) and not is_alone:
             what = display_name(operation.agent_id, operation.key)
             return (
                 f"the {what} of agent {operation.agent_id!r} comes with other operations; commit "

@@ -135,6 +135,7 @@ _METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
         "RecentRuns": _agent_if_named,
         "ListRules": _namespace,
         "PreviewRule": _namespace,
+        "PreviewErasure": _agent,
         "Verify": _agent_if_named,
     },
     CLUSTER_SERVICE: {

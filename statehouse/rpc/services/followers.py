@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from statehouse.core import limits
+from statehouse.core import limits, marks
 from statehouse.core.errors import Failure
 from statehouse.rpc.services.events import EventReader
 from statehouse.rpc.wire.events import event_field, replay_response
@@ -199,17 +199,16 @@ class Followers:
             await asyncio.sleep(_READ_S_MAX)
 
     def _touched(self, view: StateView) -> set[tuple[str, str]] | None:
-        """The agents that new commits write to; None if there are too many commits to look."""
+        """The agents that new commits write to; None if any agent may be affected."""
         first, last = self._read_through + 1, view.commit_ts
         if last - first >= _TOUCHED_COMMITS_MAX:
             return None
         events = [view.event(commit_ts) for commit_ts in range(first, last + 1)]
-        return {
-            (operation.namespace, operation.agent_id)
-            for event in events
-            if event is not None
-            for operation in event.body.operations
-        }
+        operations = [row for event in events if event is not None for row in event.body.operations]
+        if any(operation.key == marks.ERASED for operation in operations):
+            # It also affects the forks of its agent.
+            return None
+        return {(operation.namespace, operation.agent_id) for operation in operations}
 
     async def _read_feed(self, feed: _Feed, view: StateView) -> None:
         """Reads new events up to the memory that a feed may take."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import chain
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -16,6 +17,7 @@ from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse.core import limits, validation
 from statehouse.core.apply.forgetting.pins import MERGE_PREFIXES
 from statehouse.core.errors import Failure, LimitExceeded, Reason
+from statehouse.core.marks import Erasure
 from statehouse.rpc.access.caller import ANYBODY
 from statehouse.rpc.access.hiding import hide
 from statehouse.rpc.flow.streaming import at_most
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from statehouse.core.read_rows import (
         CursorRow,
         DiffRow,
+        ErasureRow,
         ExplainedCommit,
         KeyBlame,
         LabelRow,
@@ -263,6 +266,27 @@ class HistoryService:
             async for message in self._reads.stream(rows, lambda _: 0, build):
                 yield message
 
+    async def preview_erasure(
+        self, request: history_pb2.PreviewErasureRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        namespace, agent_id = request.namespace, request.agent_id
+        erasure = Erasure(request.erasure.key, request.erasure.prefix, request.erasure.before)
+        validation.check_scope(namespace, agent_id, "")
+        validation.check_erasure(erasure, "")
+        async with self._reads.view(request) as view:
+            points.check_reached(erasure.before, view)
+
+            def build(rows: list[ErasureRow]) -> history_pb2.PreviewErasureResponse:
+                agents = [history_pb2.ErasureReach(**structs.asdict(row)) for row in rows]
+                return history_pb2.PreviewErasureResponse(agents=agents, served_at=view.commit_ts)
+
+            rows: Iterator[ErasureRow | None] = iter(())
+            if view.has_agent(namespace, agent_id):
+                sees = partial(caller.sees, namespace)
+                rows = view.preview_erasure(namespace, agent_id, erasure, sees)
+            async for message in self._reads.stream(rows, _erasure_bytes, build):
+                yield message
+
     # -- Verification
 
     async def verify(self, request: history_pb2.VerifyRequest) -> AsyncGenerator[bytes, None]:
@@ -344,6 +368,10 @@ def _explained_limit(limit: int) -> int:
 
 def _label_bytes(row: LabelRow) -> int:
     return len(row.name)
+
+
+def _erasure_bytes(row: ErasureRow) -> int:
+    return len(row.agent_id) + sum(map(len, row.keys))
 
 
 def _cursor_bytes(row: CursorRow) -> int:

@@ -104,7 +104,7 @@ class Replays:
             if not stale:
                 points.check_reached(start - 1, view)
         yield replay_response([], start - 1)
-        # The mark of a fork lies under no prefix.
+        # The first write may lie outside the prefix.
         news = self._followers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
         async with aclosing(news):
             async for _ in news:

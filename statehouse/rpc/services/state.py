@@ -155,7 +155,8 @@ class StateService:
                 return state_pb2.ListAgentsResponse(agents=agents, served_at=view.commit_ts)
 
             page = request.page
-            found: Iterator[AgentRow | None] = view.agents(
+            listed = view.removed_agents if request.removed else view.agents
+            found: Iterator[AgentRow | None] = listed(
                 request.namespace, request.prefix, page.after, page.reverse
             )
             if not caller.sees(request.namespace, ""):

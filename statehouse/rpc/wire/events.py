@@ -39,7 +39,7 @@ def event_field(event: Event) -> bytes:
     """Encodes an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values
     is_rare = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
-    if is_rare or event.context is not None:
+    if is_rare or event.erases_through or event.context is not None:
         message = state_pb2.Event()
         state.fill_event(message, event)
         return _sized(b"\x0a", message.SerializeToString())

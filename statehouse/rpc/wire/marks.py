@@ -80,6 +80,8 @@ def _mark(message: state_pb2.Mark) -> Mark:
     if message.HasField("fork"):
         return Fork(message.fork.parent_id, message.fork.commit_ts)
     if message.HasField("erasure"):
+        if message.erasure.through:
+            raise _invalid("mark.erasure.through is only set in replays; use before instead")
         return Erasure(message.erasure.key, message.erasure.prefix, message.erasure.before)
     if message.HasField("removal"):
         return Removal()

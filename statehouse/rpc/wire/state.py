@@ -88,6 +88,8 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
             if action is not None:
                 filled.action = state_pb2.Action.ValueType(action.action)
                 filled.ttl_us = action.ttl_us
+    if event.erases_through:
+        message.operations[0].mark.erasure.through = event.erases_through
     if event.context is not None:
         _fill_context(message, event.context)
     if event.metadata != _NO_METADATA:

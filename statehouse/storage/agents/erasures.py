@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from statehouse.core import codec, marks
 from statehouse.core.apply.forgetting.erasing import done_key
+from statehouse.core.erasures import StoredErasure, erasures_of
 from statehouse.core.keys import (
     PLACE_BYTES,
     Table,
@@ -24,18 +25,12 @@ if TYPE_CHECKING:
 _ERASURE = terminated(marks.ERASED)
 
 
-class _Erasure(NamedTuple):
-    commit_ts: int
-    before: int
-    prefix: bytes
-
-
 class Erasures:
     """The erasures of all agents; reads those of an agent when they are needed."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._known: dict[bytes, list[_Erasure]] = {}
+        self._known: dict[bytes, list[StoredErasure]] = {}
 
     def account_for(self, key: bytes, row: bytes) -> bool:
         """Whether an erased record, or a delete, is the work of an erasure."""
@@ -50,7 +45,7 @@ class Erasures:
                     return not self._spares(key, erasure)
         return False
 
-    def _spares(self, key: bytes, erasure: _Erasure) -> bool:
+    def _spares(self, key: bytes, erasure: StoredErasure) -> bool:
         """Whether the version before this delete was too new for the erasure."""
         if erasure.before >= erasure.commit_ts:
             return False
@@ -61,13 +56,9 @@ class Erasures:
         removed_at = next_removal(self._rows, agent_of(key), commit_ts)
         return commit_ts >= erasure.before and not 0 < removed_at < erasure.commit_ts
 
-    def _of(self, agent: bytes) -> list[_Erasure]:
+    def _of(self, agent: bytes) -> list[StoredErasure]:
         if agent not in self._known:
-            inside = agent + _ERASURE
-            self._known[agent] = [
-                _erasure(record_place(key)[0], codec.record_value(row))
-                for key, row in self._rows.forward(Table.RECORDS, inside, inside)
-            ]
+            self._known[agent] = list(erasures_of(self._rows, agent))
         return self._known[agent]
 
 
@@ -81,8 +72,3 @@ def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
             raise RowLost(f"the erasure of commit_ts {number_of(key)} has no record")
         prefixes.add(agent + marks.erasure_of(codec.record_value(found[1])).stored_prefix)
     return prefixes
-
-
-def _erasure(commit_ts: int, value: bytes) -> _Erasure:
-    erasure = marks.erasure_of(value)
-    return _Erasure(commit_ts, erasure.before or commit_ts, erasure.stored_prefix)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse.core import limits, lives
+from statehouse.core.erasures import NO_MASK, Mask, erasures_of
 from statehouse.core.errors import Failure, Reason
 from statehouse.core.keys import Table, agent_key, names, number_of, u64
 from statehouse.core.read_rows import ForkRow
@@ -36,6 +37,8 @@ class Level(NamedTuple):
     through: int
     since: int = 0
     """Rows up to this commit_ts do not count: they are from before a removal, or erase such."""
+    mask: Mask = NO_MASK
+    """The versions that erasures in nearer levels hide."""
 
 
 def next_removal(rows: Rows, agent: bytes, commit_ts: int) -> int:
@@ -63,11 +66,14 @@ class Lineage:
         removals: bool = True,
         erasures: bool = False,
         trims: bool = False,
+        masks: bool = False,
     ) -> None:
         """removals: whether any agent was ever removed. erasures: whether any are under way.
 
-        trims: whether any history was ever trimmed.
+        trims: whether any history was ever trimmed. masks: whether erasures may hide versions that
+        forks inherit.
         """
+        self._masks = masks
         self.trims = trims
         self.erasures = erasures
         self._rows = rows
@@ -83,7 +89,7 @@ class Lineage:
         known = (namespace, agent_id, at if self.removals else self._last)
         levels = self._levels.get(known)
         if levels is None:
-            levels = self._levels[known] = self._find_levels(*known)
+            levels = self._levels[known] = self._masked(self._find_levels(*known))
         return [level if level.through <= at else level._replace(through=at) for level in levels]
 
     def ancestors(self, namespace: str, agent_id: str, at: int) -> list[Level]:
@@ -164,6 +170,18 @@ class Lineage:
         if facts is None or (facts.first_commit_ts > self._last and not facts.removed_at):
             return None
         return facts
+
+    def _masked(self, levels: tuple[Level, ...]) -> tuple[Level, ...]:
+        """Gives each ancestor the mask of the erasures in the forks that lead to it."""
+        if not self._masks or len(levels) == 1:
+            return levels
+        masked = [levels[0]]
+        for level in levels[1:]:
+            fork = masked[-1]
+            # Also those after `last`: like destroyed values, masked ones are gone in older views.
+            erasures = erasures_of(self._rows, fork.agent, fork.since)
+            masked.append(level._replace(mask=fork.mask.extended(erasures)))
+        return tuple(masked)
 
     def _find_levels(self, namespace: str, agent_id: str, at: int) -> tuple[Level, ...]:
         agent = agent_key(namespace, agent_id)

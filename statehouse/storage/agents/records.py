@@ -91,7 +91,7 @@ class Records:
         for level in self._lineage.ancestors(namespace, agent_id, at):
             place = self.find(level.agent + terminated(key), level.through, level.since)
             if place is not None:
-                return place
+                return masked(place, level)
         # A removal deletes every key, also those that were never written.
         return (prefix, (version, removed_at, _TOMBSTONE, 0), None) if removed_at else None
 
@@ -115,7 +115,7 @@ class Records:
                     return None
                 found = self._version_of(prefix, version, newest[1][1], since)
                 if found is not None:
-                    return found
+                    return masked(found, level)
         return None
 
     def find(self, prefix: bytes, at: int, since: int = 0) -> Place | None:
@@ -342,7 +342,7 @@ class Records:
         for _, _, key, latest, level in candidates:
             place = self._find_from(key, latest, level.through, level.since)
             if place is not None:
-                return place
+                return masked(place, level)
         return None
 
     def _candidates(
@@ -352,6 +352,12 @@ class Records:
         begin = level.agent + start if start else b""
         for key, row in stretch.walk(self._rows, Table.LATEST, level.agent, begin):
             yield key[names_at:], number, key, codec.decode_latest(row), level
+
+
+def masked(place: Place, level: Level) -> Place:
+    """Returns a place of this level as the reader sees it: erased, if the level's mask says so."""
+    erased = level.mask.erased(place[0][len(level.agent) :], place[1]) if level.mask else None
+    return place if erased is None else (place[0], *erased)
 
 
 def _place(prefix: bytes, row: Row) -> Place:

@@ -9,6 +9,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse_sdk.calls import history, reads, replay
 from statehouse_sdk.client._async.retention import AsyncRetention
+from statehouse_sdk.errors import InvalidRequestError
 from statehouse_sdk.models import text
 from statehouse_sdk.models.history import Activity, RecentAgents, RecentRuns
 from statehouse_sdk.models.state import Snapshot, StateResult
@@ -198,15 +199,18 @@ class AsyncReads(AsyncRetention):
         reverse: bool = False,
         after: str = "",
         live: bool = False,
+        removed: bool = False,
     ) -> list[str]:
         """The agents ever written to in the namespace, in bytewise order; pages as `list_keys`.
 
-        live: only those of which any key holds a value now.
+        live: only those of which any key holds a value now. removed: instead, the removed agents
+        whose names are not in use again; their history can still be read, and erased.
         """
+        if live and removed:
+            raise InvalidRequestError("a removed agent holds no value; give live or removed")
         page = requests.page(prefix, limit, after, reverse)
-        request = self._request(
-            state.ListAgentsRequest, namespace, stale=stale, prefix=prefix, page=page, live=live
-        )
+        fields = {"prefix": prefix, "page": page, "live": live, "removed": removed}
+        request = self._request(state.ListAgentsRequest, namespace, stale=stale, **fields)
         return await self._session.run(reads.items, request, "agents")
 
     async def list_namespaces(self, *, stale: bool = False) -> list[str]:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
 
-from statehouse_sdk.calls import marks
+from statehouse_sdk.calls import erasure, marks
 from statehouse_sdk.client._sync.time_travel import TimeTravel
 from statehouse_sdk.errors import InvalidRequestError, NotFoundError
 from statehouse_sdk.models.events import ErasureMark, RuleMark
+from statehouse_sdk.wire import requests
 from statehouse_sdk.wire.requests import (
     checked_name,
     checked_number,
@@ -111,25 +112,68 @@ class Retention(TimeTravel):
         prefix: str = "",
         everything: bool = False,
         before: int = 0,
+        forks: bool = False,
+        remove: bool = False,
+        dry_run: bool = False,
         wait_s: float = 600.0,
         on_progress: Callable[[Erased], None] | None = None,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Erased:
-        """Forgets values of the agent, at every point and in its forks, and on every disk.
+        """Erases values for good: at every point, in every generation of the name, on every disk.
 
-        Of one key, of all with a prefix, or everything; before: only what commits before this
-        commit_ts wrote. Names and metadata stay, and so do values that others have copied. Give a
-        reason: the event keeps it. wait_s: how long to wait for the disks of all members.
-        on_progress: called once the erasure has committed, then whenever the members that are
-        still awaited change; without it, a wait of more than 5 s is logged as a warning. Raises
-        NotFoundError for an agent, a key or a prefix that never was.
+        Forks lose what they inherited from the agent. What the agent itself inherited can no longer
+        be read through it, but stays in its ancestor. Names and metadata stay. Check `remaining`
+        in the result for agents that may hold copies.
+
+        Args:
+            agent_id: The agent; it may have been removed.
+            key: Erase the values of this key.
+            prefix: Erase the values of all keys with this prefix.
+            everything: Erase the values of all keys.
+            before: Only what commits before this commit_ts wrote; 0 means all.
+            forks: First erase the same keys in all descendants, in one commit each. A fork is
+                skipped if the caller may not erase it, or an unrelated agent also had its name.
+            remove: With `everything`, also remove the agent in the same commit, if it still exists.
+                With `forks`, remove those, too.
+            dry_run: Only report what would be erased and what would remain.
+            wait_s: How many seconds to wait until all members have cleared their disks.
+            on_progress: Called once the erasure has committed, then whenever the pending members
+                change. Without it, a wait of more than 5 s is logged as a warning.
+            namespace: The agent's namespace, if not the client's.
+            **metadata: Stored with the commit and never erased. Give a reason.
+
+        Returns:
+            What was erased, what remains, and which members have confirmed.
+
+        Raises:
+            AgentNotFoundError: The agent never existed.
+            NotFoundError: No generation of the agent ever wrote or inherited such a key.
+            OutcomeUnknownError: The erasure may have committed. It is safe to repeat.
         """
         if sum(map(bool, (key, prefix, everything))) != 1:
             raise InvalidRequestError("say what to erase: a key, a prefix, or everything=True")
-        tx, what = self._transaction(namespace, metadata), ErasureMark(key, prefix, before)
-        wait_s = checked_wait_s(wait_s)
-        return self._session.run(marks.erase, tx, agent_id, what, wait_s, on_progress)
+        if remove and (before or not everything):
+            raise InvalidRequestError(
+                "remove=True needs everything=True and no before=; nothing was erased"
+            )
+        what = ErasureMark(
+            checked_name(key, "key", empty=True),
+            checked_name(prefix, "prefix", empty=True),
+            checked_number(before, "before"),
+        )
+        request = erasure.ErasureRequest(
+            self._namespace(namespace),
+            checked_name(agent_id, "agent_id"),
+            what,
+            metadata.get("reason", ""),
+            requests.metadata(**metadata),
+            forks,
+            remove,
+        )
+        if dry_run:
+            return self._session.run(erasure.dry_run, request)
+        return self._session.run(erasure.erase, request, checked_wait_s(wait_s), on_progress)
 
     def _set_rule(self, rule: RuleMark, namespace: str | None, metadata: Mapping[str, Any]) -> int:
         tx = self._transaction(namespace, metadata)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, msgpack, structs
 
 from statehouse.core import codec, levels, limits
+from statehouse.core.erasures import LATEST_COMMIT_TS, erasures_of
 from statehouse.core.keys import (
     PLACE_BYTES,
     Table,
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from statehouse.core.apply.commits import Commits
+    from statehouse.core.erasures import StoredErasure
     from statehouse.core.marks import Erasure
     from statehouse.core.view import Delete, Put, StoredRows, View
 
@@ -80,6 +82,17 @@ def erased_between(rows: StoredRows, after: int, through: int) -> dict[bytes, in
     return erased
 
 
+def completed_erasures(rows: StoredRows, agent: bytes, after: int) -> Iterator[StoredErasure]:
+    """Yields the completed erasures of an agent that were committed after `after`.
+
+    One that is under way must still find the keys that it is to delete. An erasure completes in
+    an apply of its own, so the result does not depend on how log entries are batched.
+    """
+    job = rows.get(Table.ERASURES, agent)
+    last = LATEST_COMMIT_TS if job is None else _decode(job).commit_ts - 1
+    return erasures_of(rows, agent, after, last)
+
+
 class Step:
     """One step of the first erasure in the order of agents."""
 
@@ -125,7 +138,7 @@ class Step:
         return b""
 
     def _delete_inherited(self, agent: bytes, ancestor: bytes, job: Job) -> bytes:
-        """Deletes keys that a fork inherits; their values are the ancestor's, and stay there."""
+        """Deletes keys that a fork inherits; their values stay in the ancestor, and are masked."""
         for key, _ in self._rows(Table.LATEST, ancestor, job):
             own = agent + key[len(ancestor) :]
             latest = self._commits.latest_of(agent, own)
