@@ -62,6 +62,26 @@ def refused(call, *arguments, **more):
     return f"{error.user} {error.verb} {error.scope}"
 
 
+def test_an_erasure_names_and_erases_only_what_the_user_may(secure):
+    grants = Grant.on("gdpr/own*", "read", "erase"), Grant.on("gdpr/seen", "read")
+    secure.admit("eraser", *grants, Grant.on("gdpr/blind", "erase"))
+    with secure.client() as admin, secure.client("eraser") as eraser:
+        admin.put("own", "phone", "555-0199", namespace="gdpr")
+        admin.put("blind", "phone", "555-0199", namespace="gdpr")
+        for fork in ("own-copy", "seen", "hidden"):
+            admin.fork("own", fork, namespace="gdpr")
+            admin.put(fork, "phone", "555-0199", namespace="gdpr")
+            admin.remove_agent(fork, namespace="gdpr")
+        assert eraser.list_agents("gdpr", removed=True) == ["own-copy", "seen"]
+        options = {"everything": True, "forks": True, "namespace": "gdpr", "wait_s": 0}
+        erased = eraser.erase("own", **options)
+        assert [fork.agent for fork in erased.forks] == ["own-copy"]
+        assert ([copy.agent for copy in erased.remaining], erased.incomplete) == (["seen"], True)
+        assert refused(eraser.erase, "hidden", **options, dry_run=True) == "eraser read gdpr/hidden"
+        assert eraser.erase("blind", **options).incomplete
+        assert admin.get("blind", "phone", namespace="gdpr") is None
+
+
 def test_a_user_reads_and_writes_what_the_roles_say(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         clerk.put("bill-1", "total", 12)

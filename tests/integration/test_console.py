@@ -170,6 +170,23 @@ def test_an_address_without_a_commit_takes_nothing_back(browser, client, clerk, 
     assert client.get(clerk, "policy") == {"limit": 1000}
 
 
+def test_a_removed_agent_can_be_found_and_erased(browser, client, clerk):
+    client.fork(clerk, f"{clerk}/copy")
+    client.put(f"{clerk}/copy", "policy", {"limit": 1})
+    removed_at = client.remove_agent(clerk)
+    browser.get_when(f"do=erase-all&amp;id={clerk}", f"/removed?prefix={clerk}")
+    path = f"/change?do=erase-all&id={clerk}"
+    planned = browser.get(path).text
+    assert "This erases 3 version(s) of 2 key(s)" in planned
+    assert (
+        browser.get(path.replace("-all", ""), form(reason="x"), origin=browser.base).status == 409
+    )
+    result = browser.get(path, form(reason="request 4711"), origin=browser.base).text
+    assert "restore --erased" in result
+    assert all(f"{clerk}/copy</a> (fork" in page for page in (planned, result))
+    assert client.get_state(clerk, "policy", at=removed_at - 1).erased
+
+
 def test_a_merge_asks_about_what_both_changed(browser, client, clerk):
     fork = f"{clerk}/retry"
     client.fork(clerk, fork)

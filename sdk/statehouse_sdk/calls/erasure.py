@@ -55,7 +55,7 @@ class _Preview(NamedTuple):
 
 async def dry_run(session: Session, request: ErasureRequest) -> Erased:
     """Returns what `erase` would do now; writes nothing."""
-    preview = await _checked_preview(session, request)
+    preview = _require_found(request, await _preview(session, request))
     forks = []
     kept = []
     for fork in _forks_to_erase(request, preview):
@@ -75,7 +75,13 @@ async def erase(
     on_progress: Callable[[Erased], None] | None,
 ) -> Erased:
     """Erases values, and waits until no member has them on its disk."""
-    preview = await _checked_preview(session, request)
+    try:
+        preview = _require_found(request, await _preview(session, request))
+    except errors.PermissionDeniedError:
+        if request.what.key or request.what.prefix:
+            raise
+        # Erasing everything needs no permission to read.
+        preview = _Preview(wire.ErasureReach(agent_id=request.agent_id, incomplete=True), ())
     members = (await cluster.status(session, None)).members
     forks: list[Erased] = []
     try:
@@ -118,16 +124,9 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
     return _Preview(agents[-1], agents[:-1])
 
 
-async def _checked_preview(session: Session, request: ErasureRequest) -> _Preview:
+def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
     """Rejects a key or a prefix that never existed: a typo must not look like an erasure."""
     key, prefix = request.what.key, request.what.prefix
-    try:
-        preview = await _preview(session, request)
-    except errors.PermissionDeniedError:
-        if key or prefix:
-            raise
-        # Erasing everything needs no permission to read.
-        return _Preview(wire.ErasureReach(agent_id=request.agent_id, incomplete=True), ())
     if (key or prefix) and not preview.own.found:
         which = f"a key {key!r}" if key else f"a key that begins with {prefix!r}"
         raise errors.NotFoundError(

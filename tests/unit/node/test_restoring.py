@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from datetime import UTC, datetime
 
@@ -11,6 +12,7 @@ from statehouse_cluster.interfaces import Entry, Position
 from statehouse_proto import backup_file
 from statehouse_proto.backup_file import BackupRefused
 
+from statehouse import Erased
 from statehouse.core import marks
 from statehouse.core.apply.forgetting.trimmed import is_trimmed, trimmed_record
 from statehouse.core.codec import STORE_FORMAT, Origin
@@ -249,6 +251,28 @@ def test_a_list_that_cannot_be_read_is_refused(tmp_path, text, fault):
     (tmp_path / "erased").write_text(text)
     with pytest.raises(RecoveryRefused, match=fault):
         read_list(tmp_path / "erased")
+
+
+def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path):
+    commits = write("k"), mark(marks.Fork("a", 1), agent="f"), write("own", agent="f")
+    store = make_store(tmp_path, *commits)
+    backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
+    store.close()
+    fork = Erased(4, (), (), "default", "f", removed=True)
+    erased = Erased(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
+    listed = tmp_path / "erased"
+    listed.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
+    with pytest.raises(RecoveryRefused, match="dry run"):
+        read_list(listed)
+    listed.write_text(json.dumps([erased.to_dict()]))
+    restore(backup, tmp_path / "new", **PLACE, erasures=read_list(listed))
+    files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
+    try:
+        with files.store.view() as view:
+            assert not list(view.agents("default"))
+            assert all(view.get("default", "f", key, 3).erased for key in ("k", "own"))
+    finally:
+        files.close()
 
 
 def test_an_erasure_that_nobody_could_have_made_is_refused(backup, tmp_path):

@@ -30,6 +30,7 @@ CALLS = {
     "RecentRuns": {"namespace": "ns"},
     "ListRules": {"namespace": "ns"},
     "PreviewRule": {"namespace": "ns", "rule": {"versions": 1}},
+    "PreviewErasure": AGENT,
     "Verify": {},
 }
 """A call of every method that makes sense on any history."""

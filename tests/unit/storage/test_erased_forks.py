@@ -1,0 +1,115 @@
+"""Erasing a fork hides what it inherited from every read through it, and leaves the ancestor."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec import structs
+
+from statehouse.core.codec import ERASED
+from statehouse.core.errors import Reason
+from statehouse.core.levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
+from statehouse.core.marks import Erasure, Fork, Removal
+from statehouse.storage.agents import erasure_preview
+from tests.helpers.chain import check_chain
+from tests.oracle.memory_store import MemoryStore
+from tests.oracle.writing import Writer, add, group, mark, write
+
+
+class History:
+    """A store, and commits to it at one feature level."""
+
+    def __init__(self, **group_fields):
+        self.store, self._writer, self._group_fields = MemoryStore(), Writer(), group_fields
+
+    def commit(self, *operations):
+        ((answer,),) = self._apply(group(self._writer.submit(*operations)))
+        while self.store.head.erasures:
+            self._apply(group(erases=True))
+        return answer
+
+    def _apply(self, entry):
+        return self.store.apply(structs.replace(entry, **self._group_fields))
+
+    def fork(self, parent, agent):
+        self.commit(mark(Fork(parent, self.store.head.commit_ts), agent=agent))
+
+
+def erased_between_two_forks(**group_fields):
+    history = History(**group_fields)
+    history.commit(write("k", b"41"))
+    history.commit(write("k", b"42"))
+    history.fork("a", "f")
+    history.fork("f", "g")
+    history.commit(mark(Erasure(key="k"), agent="f"))
+    return history
+
+
+@pytest.mark.parametrize("agent", ["f", "g"])
+def test_no_read_through_the_fork_returns_an_inherited_value(agent):
+    with erased_between_two_forks().store.view() as view:
+        check_chain(view)
+        assert view.get("default", "a", "k").value == b"42"
+        assert view.get("default", agent, "k", 2).erased
+        assert view.get_version("default", agent, "k", 1).erased
+        assert not list(view.scan("default", agent, at=2))
+        assert [row.record.erased for row in view.versions("default", agent, "k", 1, 2)] == [
+            True
+        ] * 2
+        (explained,) = view.explain("default", agent, "k", 2)
+        assert explained.event.values[0] is ERASED
+        _, event = view.events("default", agent, 1, 2, with_before=True, with_proof=True)
+        assert event.values[0] is ERASED
+        assert (event.salts, event.context.before[0].value) == ([b""], b"")
+
+
+@pytest.mark.parametrize(
+    ("level", "total"), [(MASKED_ERASURE_LEVEL, 1), (MASKED_ERASURE_LEVEL - 1, 43)]
+)
+def test_a_sum_does_not_build_on_a_masked_value(level, total):
+    history = erased_between_two_forks(level=level)
+    assert history.commit(add("k", 1, agent="g")).results[0].number == total
+
+
+def test_a_later_generation_inherits_everything_again():
+    history = erased_between_two_forks()
+    history.commit(mark(Erasure(), agent="f"), mark(Removal(), agent="f"))
+    history.commit(mark(Erasure(), agent="f"))
+    history.fork("a", "f")
+    with history.store.view() as view:
+        assert view.get("default", "f", "k").value == b"42"
+        assert view.get("default", "g", "k").erased
+    assert history.commit(add("k", 1, agent="f")).results[0].number == 43
+
+
+@pytest.mark.parametrize(
+    ("level", "erasure", "removed"),
+    [
+        (REMOVING_ERASURE_LEVEL - 1, Erasure(), "a"),
+        (REMOVING_ERASURE_LEVEL, Erasure(key="k"), "a"),
+        (REMOVING_ERASURE_LEVEL, Erasure(), "f"),
+    ],
+)
+def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(level, erasure, removed):
+    history = erased_between_two_forks(level=level)
+    answer = history.commit(mark(erasure), mark(Removal(), agent=removed))
+    assert answer.reason == Reason.INVALID_ARGUMENT
+
+
+def test_a_fork_is_not_told_of_erasures_of_keys_that_it_never_inherited():
+    history = History()
+    history.commit(write("k"))
+    history.fork("a", "f")
+    history.commit(write("private/name"))
+    history.commit(mark(Erasure(key="private/name")))
+    history.commit(mark(Erasure(prefix="private/")))
+    history.commit(mark(Erasure()), mark(Removal()))
+    with history.store.view() as view:
+        (event,) = view.events("default", "f", 3)
+    assert (event.commit_ts, event.erases_through, len(event.rows)) == (6, 1, 1)
+
+
+def test_a_preview_says_when_it_has_not_looked_at_all_forks(monkeypatch):
+    monkeypatch.setattr(erasure_preview, "RELATED_MAX", 1)
+    with erased_between_two_forks().store.view() as view:
+        rows = list(view.preview_erasure("default", "a", Erasure(), lambda _: True))
+    assert [(row.agent_id, row.incomplete) for row in rows] == [("f", False), ("a", True)]
