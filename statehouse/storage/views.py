@@ -221,7 +221,7 @@ class StateView(MarkReads, ProofReads):
         It reads no values, so it does not wait for erasures that are under way.
         """
         masks = self._head.level >= MASKED_ERASURE_LEVEL
-        lineage = Lineage(self._rows, self.commit_ts, masks=masks)
+        lineage = Lineage(self._rows, self.commit_ts, trims=self._lineage.trims, masks=masks)
         preview = ErasurePreview(self._rows, self.commit_ts, lineage, namespace, erasure)
         return preview.run(agent_id, sees)
 

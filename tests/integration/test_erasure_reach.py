@@ -50,7 +50,7 @@ def test_erasing_a_fork_hides_what_it_inherited_and_names_the_parent(client):
     assert client.restore("copy", point) is None
     assert client.get("copy", "customer") is None
     assert check_events(client.replay("copy", with_proof=True)).ok
-    assert client.get("thread", "customer", at=point) == "555-0199"
+    assert client.get_state("thread", "customer", at=point).value == "555-0199"
 
 
 def test_an_earlier_generation_is_erased_and_a_mistyped_name_is_not(client):

@@ -96,6 +96,8 @@ class ErasurePreview:
         ancestors = self._ancestors(agent_id)
         forks = yield from self._forks(agent_id)
         merged = yield from self._merged(agent_id)
+        if self._lineage.trims:
+            merged |= yield from self._unpinned_targets(agent_id, ancestors)
         related = {name: ("ancestor", levels) for name, levels in ancestors.items()}
         related |= {name: ("merge", [self._whole(name)]) for name in sorted(merged)}
         for name, levels in forks.items():
@@ -200,11 +202,32 @@ class ErasurePreview:
 
     def _merge_partners(self, agent: bytes) -> Iterator[str | None]:
         """A merge labels its target with the source; that label pins the source's history."""
-        for key, _ in self._rows.forward(Table.LATEST, agent + _MERGE_LABEL, agent + _MERGE_LABEL):
-            yield _merge_source(last_name(key, len(agent)))
+        yield from self._merge_sources(agent)
         for key, _ in self._rows.forward(Table.PINS, agent, agent):
             _, target, mark = names(key[len(agent) + 8 :])
             yield None if _merge_source(mark) is None else target
+
+    def _merge_sources(self, agent: bytes) -> Iterator[str | None]:
+        for key, _ in self._rows.forward(Table.LATEST, agent + _MERGE_LABEL, agent + _MERGE_LABEL):
+            yield _merge_source(last_name(key, len(agent)))
+
+    def _unpinned_targets(
+        self, agent_id: str, ancestors: dict[str, list[Level]]
+    ) -> Generator[None, None, set[str]]:
+        """Finds removed merge targets among all relatives: retention may have dropped their pins."""
+        relatives: set[str] = set()
+        for name in reversed(ancestors):
+            if name not in relatives:
+                relatives |= {name, *(yield from self._forks(name))}
+        found = set()
+        for name in relatives - {agent_id}:
+            is_removed = self._lineage.removed_at(self._namespace, name, self._last)
+            for source in self._merge_sources(self._key(name)) if is_removed else [None]:
+                if source == agent_id:
+                    found.add(name)
+                if self._due():
+                    yield
+        return found
 
     # -- Values
 

@@ -7,12 +7,13 @@ from msgspec import structs
 
 from statehouse.core.codec import ERASED
 from statehouse.core.errors import Reason
+from statehouse.core.keys import Table
 from statehouse.core.levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
-from statehouse.core.marks import Erasure, Fork, Removal
+from statehouse.core.marks import Erasure, Fork, Label, Removal, Rule
 from statehouse.storage.agents import erasure_preview
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, add, group, mark, write
+from tests.oracle.writing import START_US, Writer, add, group, mark, write
 
 
 class History:
@@ -29,6 +30,12 @@ class History:
 
     def _apply(self, entry):
         return self.store.apply(structs.replace(entry, **self._group_fields))
+
+    def trim(self):
+        day_us = 24 * 60 * 60 * 1_000_000
+        self._apply(group(self._writer.submit(write("tick")), at_us=START_US + day_us))
+        for _ in range(4):
+            self._apply(group(at_us=START_US + 2 * day_us, trims=True))
 
     def fork(self, parent, agent):
         self.commit(mark(Fork(parent, self.store.head.commit_ts), agent=agent))
@@ -113,3 +120,20 @@ def test_a_preview_says_when_it_has_not_looked_at_all_forks(monkeypatch):
     with erased_between_two_forks().store.view() as view:
         rows = list(view.preview_erasure("default", "a", Erasure(), lambda _: True))
     assert [(row.agent_id, row.incomplete) for row in rows] == [("f", False), ("a", True)]
+
+
+def test_a_removed_merge_target_is_named_after_retention_has_dropped_its_pin():
+    history = History()
+    history.commit(mark(Rule("source", "", 1)))
+    history.commit(write("other"))
+    for agent in ("source", "target"):
+        history.fork("a", agent)
+    merged = history.commit(write("k", agent="source")).commit_ts
+    history.commit(write("k", agent="target"), mark(Label("merged/source", merged), agent="target"))
+    history.commit(mark(Removal(), agent="target"))
+    history.commit(write("k", agent="source"))
+    history.trim()
+    assert not any(b"merged" in key for key in history.store.rows.tables[Table.PINS])
+    with history.store.view() as view:
+        row, _ = view.preview_erasure("default", "source", Erasure(key="k"), lambda _: True)
+    assert (row.agent_id, row.relation, row.removed) == ("target", "merge", True)
