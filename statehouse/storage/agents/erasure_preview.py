@@ -214,7 +214,7 @@ class ErasurePreview:
     def _unpinned_targets(
         self, agent_id: str, ancestors: dict[str, list[Level]]
     ) -> Generator[None, None, set[str]]:
-        """Finds removed merge targets among all relatives: retention may have dropped their pins."""
+        """Finds removed merge targets among all relatives; retention may drop their pins."""
         relatives: set[str] = set()
         for name in reversed(ancestors):
             if name not in relatives:

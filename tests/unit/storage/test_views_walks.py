@@ -142,7 +142,8 @@ class TestYields:
         assert self.yields(barren.keys("default", "f")) == (2, 2)
 
     def test_over_events_out_of_scope(self, barren):
-        assert self.yields(barren.events("default", None, prefix="none")) == (6, 0)
+        # Every prefix includes the mark of the fork.
+        assert self.yields(barren.events("default", None, prefix="none")) == (6, 1)
         assert self.yields(barren.events("default", "a", prefix="none")) == (6, 0)
         assert self.yields(barren.events("other")) == (6, 0)
         assert self.yields(barren.events("default", "a", prefix="z")) == (3, self.ROWS)
