@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict
-from itertools import chain
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from msgspec import structs

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from statehouse.core.codec import ERASED
 from statehouse.core.errors import Reason
-from statehouse.core.keys import Table
+from statehouse.core.keys import Table, agent_key, agent_of
 from statehouse.core.levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
 from statehouse.core.marks import Erasure, Fork, Label, Removal, Rule
 from statehouse.storage.agents import erasure_preview
@@ -33,9 +33,10 @@ class History:
 
     def trim(self):
         day_us = 24 * 60 * 60 * 1_000_000
-        self._apply(group(self._writer.submit(write("tick")), at_us=START_US + day_us))
-        for _ in range(4):
-            self._apply(group(at_us=START_US + 2 * day_us, trims=True))
+        for at_us in (START_US + day_us, START_US + 2 * day_us):
+            self._apply(group(self._writer.submit(write("tick")), at_us=at_us))
+            for _ in range(4):
+                self._apply(group(at_us=at_us, trims=True))
 
     def fork(self, parent, agent):
         self.commit(mark(Fork(parent, self.store.head.commit_ts), agent=agent))
@@ -133,7 +134,9 @@ def test_a_removed_merge_target_is_named_after_retention_has_dropped_its_pin():
     history.commit(mark(Removal(), agent="target"))
     history.commit(write("k", agent="source"))
     history.trim()
-    assert not any(b"merged" in key for key in history.store.rows.tables[Table.PINS])
+    assert agent_key("default", "source") not in map(
+        agent_of, history.store.rows.tables[Table.PINS]
+    )
     with history.store.view() as view:
         row, _ = view.preview_erasure("default", "source", Erasure(key="k"), lambda _: True)
     assert (row.agent_id, row.relation, row.removed) == ("target", "merge", True)
