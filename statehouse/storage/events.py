@@ -117,13 +117,13 @@ class Scope:
     def chooser(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
         """Returns a function like `operations` that is faster for events with a single write."""
         choose, namespace = self.operations, self.namespace
-        if self.agents is None or self.prefix or self.other_lives or self.later_erasures:
+        if self.agents is None or self.prefix or self.other_lives:
             return choose
-        through = self.agents.get
+        through, later_erasures = self.agents.get, self.later_erasures
 
         def of_agents(body: EventBody) -> Sequence[EventOperationRow]:
             rows = body.operations
-            if len(rows) != 1:
+            if len(rows) != 1 or body.commit_ts in later_erasures:
                 return choose(body)
             row = rows[0]
             in_scope = through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace

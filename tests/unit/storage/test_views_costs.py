@@ -114,7 +114,8 @@ def test_a_fork_is_read_with_a_seek_more_for_each_ancestor():
     store.apply(group(writer.submit(mark(Fork("a", 40), agent="f"))))
     store.apply(group(writer.submit(mark(Fork("f", 51), agent="g"))))
     rows, view = counted(store)
-    assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3 + 3  # lineage, then levels
+    # The lineage, the erasures of both forks, then the levels.
+    assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
     assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3
 
 
@@ -166,7 +167,7 @@ def test_what_fork_and_parent_share_is_compared_without_its_values():
     rows, view = counted(store)
     last = store.head.commit_ts
     rows.spent(lambda: view.diff("default", "a", last, "f", last))
-    assert rows.count[Table.RECORDS] == 2
+    assert rows.count[Table.RECORDS] == 2 + 1  # both values, and a seek for the fork's erasures
 
 
 def test_blame_stops_reading_once_all_fields_are_known():
