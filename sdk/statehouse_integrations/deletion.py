@@ -37,12 +37,14 @@ def delete_agent(client: Any, agent_id: str, *, erase: bool, **metadata: Any) ->
         client: A `Statehouse` or an `AsyncStatehouse`.
         agent_id: The agent.
         erase: Whether to erase all its values, including those from before an earlier removal.
+            Its forks would lose what they inherited, so they are erased and removed too.
         **metadata: Stored with each commit, and never erased.
     """
     with suppress(AgentNotFoundError):
         if erase:
-            yield client.erase(agent_id, everything=True, wait_s=0, **metadata)
-            yield from remove_if_empty(client, agent_id, **metadata)
+            yield client.erase(
+                agent_id, everything=True, remove=True, forks=True, wait_s=0, **metadata
+            )
         else:
             yield client.remove_agent(agent_id, **metadata)
 

@@ -12,7 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse_sdk import errors, limits, values
 from statehouse_sdk.calls.commit import PendingCommit
-from statehouse_sdk.models.events import CursorMark, ErasureMark, LabelMark, RemovalMark
+from statehouse_sdk.models.events import CursorMark, LabelMark, RemovalMark
 from statehouse_sdk.models.leases import HeldLease
 from statehouse_sdk.wire import commits, requests
 
@@ -155,19 +155,6 @@ class TransactionBuffer:
             )
         mark = LabelMark(requests.checked_own_label(name), requests.checked_number(at, "at"))
         self._mark(agent_id, mark, namespace=namespace)
-
-    def erase(self, agent_id: str, key: str) -> None:
-        """Erases all values of a key, but only if this transaction's reads and conditions hold.
-
-        It must be the transaction's only operation. Unlike the client's `erase`, the commit does
-        not check that the key ever existed, and does not wait for the members' disks.
-
-        Args:
-            agent_id: The agent that has the key.
-            key: The key. If it holds a value, the erasure also deletes it.
-        """
-        self._check_usable()
-        self._mark(agent_id, ErasureMark(requests.checked_name(key, "key"), "", 0))
 
     def remove_agent(self, agent_id: str) -> None:
         """Removes an agent, but only if this transaction's reads and conditions hold.

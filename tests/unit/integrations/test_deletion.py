@@ -10,10 +10,11 @@ from statehouse_integrations.deletion import (
     delete_agent,
     erase_values,
     finish_erasures,
+    remove_if_empty,
     schedule_erasure,
 )
 
-from statehouse import AsyncStatehouse, ConflictError, ManagedKeyError
+from statehouse import AsyncStatehouse, ManagedKeyError
 
 
 def stored_values(client):
@@ -42,25 +43,14 @@ def test_delete_agent_erases_an_agent_that_was_removed_earlier(statehouse):
     assert stored_values(statehouse) == []
 
 
-@pytest.mark.parametrize("calls_before_write", [1, 2])
-def test_first_commit_erases_and_a_later_write_survives(statehouse, calls_before_write):
+def test_delete_agent_erases_and_removes_in_one_commit_and_takes_the_forks(statehouse):
     statehouse.put("session", "item", "secret")
-    steps = delete_agent(statehouse, "session", erase=True)
-    response = None
-    for _ in range(calls_before_write):
-        response = steps.send(response)
-    assert stored_values(statehouse) == []
-
-    def remaining_steps():
-        while True:
-            try:
-                yield steps.send(response)
-            except StopIteration:
-                return
-
-    statehouse.put("session", "item", "later")
-    run(remaining_steps())
-    assert statehouse.get("session", "item") == "later"
+    statehouse.fork("session", "copy")
+    statehouse.put("copy", "summary", "of the secret")
+    run(delete_agent(statehouse, "session", erase=True))
+    (last,) = statehouse.replay("session", last=1)
+    assert [operation.mark.kind for operation in last.operations] == ["erasure", "removal"]
+    assert (statehouse.list_agents(), stored_values(statehouse)) == ([], [])
 
 
 def test_erase_values_skips_unknown_names_and_spares_newer_values(statehouse):
@@ -89,16 +79,16 @@ def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehous
         statehouse.restore("store", tx.commit_ts)
 
 
-def test_erasure_in_a_transaction_depends_on_its_reads(statehouse):
-    statehouse.put("store", "a", "old")
-    tx = statehouse.begin_transaction()
-    tx.get("store", "a")
-    tx.erase("store", "a")
-    statehouse.put("store", "a", "new")
-    with pytest.raises(ConflictError):
-        tx.commit()
-    assert stored_values(statehouse) == ["old", "new"]
-    with statehouse.begin_transaction() as tx:
-        tx.get("store", "a")
-        tx.erase("store", "a")
-    assert stored_values(statehouse) == []
+def test_remove_if_empty_spares_a_concurrent_write(statehouse):
+    statehouse.delete("session", "item")
+    steps = remove_if_empty(statehouse, "session")
+    keys = next(steps)
+    statehouse.put("session", "item", "later")
+    with pytest.raises(StopIteration):
+        steps.send(keys)
+    run(remove_if_empty(statehouse, "session"))
+    assert statehouse.get("session", "item") == "later"
+    statehouse.delete("session", "item")
+    for _ in range(2):
+        run(remove_if_empty(statehouse, "session"))
+    assert statehouse.list_agents() == []
