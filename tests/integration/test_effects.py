@@ -22,6 +22,8 @@ from statehouse import (
     LeaseLostError,
     Statehouse,
 )
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -228,6 +230,39 @@ def test_erased_effect_is_never_retried(client, agent_id, unknown):
         assert error.value.effect.state == "lost"
         assert client.effect(agent, "r", "charge", bank.charge, unknown=lambda: "seen") == "seen"
     assert bank.charges == [1]
+
+
+def test_trimmed_outcome_is_not_repeated(tmp_path):
+    changes = {change.__name__: change for change in (remove, reuse_for_fork, roll_back, revert)}
+    bank = Bank()
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            client.set_retention(versions=1)
+            client.effect("kept", "r", "charge", lambda: "receipt")
+            for agent_id, change in changes.items():
+                start = client.put(agent_id, "plan", 1)
+                client.effect(agent_id, "r", "charge", lambda: "receipt")
+                change(client, agent_id, start)
+        node.kill()
+        node.clock_offset_s = 25 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+
+            def is_trimmed():
+                client.put("clock", "tick", 1)
+                *replaced, _ = client.history("revert", "effects/r/charge")
+                return all(version.trimmed for version in replaced)
+
+            eventually(is_trimmed, timeout_s=60)
+            assert client.effect("kept", "r", "charge", bank.charge) == "receipt"
+            for agent_id in changes:
+                with pytest.raises(EffectUnknownError, match="erased or trimmed") as unknown:
+                    client.effect(agent_id, "r", "charge", bank.charge, unknown="again")
+                client.end_effect(agent_id, unknown.value.effect, result="seen")
+                assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
+                assert client.effect(agent_id, "new", "charge", lambda: "new") == "new"
+    assert bank.charges == []
 
 
 def test_merge_of_an_unfinished_attempt_does_not_reopen_the_effect(client, agent_id):

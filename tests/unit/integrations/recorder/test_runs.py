@@ -664,3 +664,19 @@ def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id,
     client.erase(agent_id, key="runs/trip", wait_s=0)
     with pytest.raises(NotFoundError, match="erase the prefix"):
         record(agent_id, "trip", client=client).__enter__()
+
+
+def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, desk):
+    with record(agent_id, "trip", client=client):
+        desk.work("Rome", "Paris")
+    with fork(Run.load(agent_id, "trip", client), 2, f"{agent_id}-b", client=client):
+        desk.work("Rome", "Paris")
+    erased = client.erase(agent_id, prefix="runs/trip/", wait_s=0)
+    assert [copy.agent for copy in erased.remaining] == [f"{agent_id}-b"]
+    client.erase(agent_id, prefix="runs/trip/", forks=True, wait_s=0)
+    client.erase(agent_id, key="runs/trip", forks=True, wait_s=0)
+    for agent in (agent_id, f"{agent_id}-b"):
+        history = str(list(client.replay(agent)))
+        assert "Rome" not in history
+        assert "Paris" not in history
+        assert Run.find(agent, "trip", client) is None
