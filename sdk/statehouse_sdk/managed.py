@@ -33,6 +33,8 @@ class ManagedKeys:
         alternative: What to do instead of a rejected operation.
         agents: A regular expression that matches the whole name of the agent being written.
         allowed: The operations that leave this layout consistent.
+        erased_with_owner: A key prefix whose erasure a reader could not detect, so that it may only
+            be erased together with the rest of the layout.
     """
 
     owner: str
@@ -40,6 +42,7 @@ class ManagedKeys:
     alternative: str
     agents: str = ".*"
     allowed: frozenset[Operation] = frozenset()
+    erased_with_owner: str = ""
 
 
 _WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"restore", "load"})
@@ -54,6 +57,7 @@ MANAGED_KEYS: Final = (
             "to go back or to copy, fork the thread at that point or invoke the graph with an"
             " earlier checkpoint_id; to change its state, use graph.update_state()"
         ),
+        erased_with_owner="langgraph/write/",
     ),
     # A conversation is valid at every commit, but not as a mix of two.
     ManagedKeys(
@@ -121,7 +125,7 @@ def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) ->
     layouts = [
         layout
         for layout in MANAGED_KEYS
-        if operation not in layout.allowed and re.fullmatch(layout.agents, agent_id, re.DOTALL)
+        if operation not in layout.allowed and _is_agent_of(layout, agent_id)
     ]
     for key in keys:
         for layout in layouts:
@@ -131,3 +135,28 @@ def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) ->
                     f" {operation} would corrupt; nothing was written. Instead:"
                     f" {layout.alternative}"
                 )
+
+
+def check_erasable(agent_id: str, key_or_prefix: str) -> None:
+    """Checks that an erasure of this key or prefix cannot change a value unnoticed.
+
+    Raises:
+        ManagedKeyError: It selects a part of an integration's data that nothing refers to.
+    """
+    for layout in MANAGED_KEYS:
+        part = layout.erased_with_owner
+        if not part or not _is_agent_of(layout, agent_id):
+            continue
+        # A prefix that reaches into the last segment of `part` selects it without its siblings.
+        siblings = part.rstrip("/").rpartition("/")[0] + "/"
+        is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(siblings)
+        if is_narrow or key_or_prefix.startswith(part):
+            raise ManagedKeyError(
+                f"{key_or_prefix!r} of agent {agent_id!r} is part of {layout.owner}, which would"
+                " read a different state without it; nothing was erased. Instead: erase the whole"
+                " agent, or delete through the integration with erase_on_delete=True"
+            )
+
+
+def _is_agent_of(layout: ManagedKeys, agent_id: str) -> bool:
+    return re.fullmatch(layout.agents, agent_id, re.DOTALL) is not None

@@ -53,3 +53,14 @@ def test_load_rejects_managed_keys(cluster, client, agent_id):
     assert result.returncode != 0
     assert "part of a LangGraph thread" in result.stderr
     assert client.list_keys(f"{agent_id}-copy") == []
+
+
+def test_pending_writes_are_only_erased_with_their_thread(client, agent_id):
+    key = "langgraph/write//1/task/+00000001"
+    client.put(agent_id, key, b"value")
+    for target in ({"key": key}, {"prefix": "langgraph/write//1/"}, {"prefix": "langgraph/w"}):
+        with pytest.raises(ManagedKeyError, match="erase_on_delete"):
+            client.erase(agent_id, **target)
+    assert client.get(agent_id, key) == b"value"
+    client.erase(agent_id, prefix="langgraph/", wait_s=0)
+    assert client.list_keys(agent_id) == []

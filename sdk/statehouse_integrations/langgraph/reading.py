@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes_sort_key
@@ -14,8 +14,11 @@ from statehouse_integrations.batching import batches
 from statehouse_integrations.langgraph.pieces import PIECE_BYTES_MAX, joined, told_keys
 from statehouse_integrations.langgraph.records import (
     CHECKPOINTS,
+    WHOLE_CHECKPOINT,
     LostValueError,
     Place,
+    Serialized,
+    delta_channels,
     quoted,
     unpack_records,
 )
@@ -29,6 +32,27 @@ if TYPE_CHECKING:
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
+
+
+class StoredWrite(NamedTuple):
+    """A pending write with its position: `idx` is negative for errors and interrupts."""
+
+    path: str
+    task: str
+    idx: int
+    channel: str
+    value: Serialized
+
+
+class Ancestors(NamedTuple):
+    """The result of a walk from a checkpoint towards the root."""
+
+    records: list[Any]
+    """The parent first."""
+    seeds: dict[str, Any]
+    """For each channel, the nearest record that has a value of it."""
+    is_broken: bool
+    """Whether the walk ended at a checkpoint that was deleted or erased."""
 
 
 ANCESTORS_AT_ONCE: Final = 100
@@ -56,8 +80,19 @@ def read_channels(
         if any(key not in parts for key in keys):
             raise _lost(place, record, f"channel {name}")
         value, data = joined(told, keys, [parts[key] for key in keys])
-        channels[name] = value, codec.serde.loads_typed((value.kind, data))
+        channels[name] = value, codec.loads(value.kind, data)
     return channels
+
+
+def load_channel(client: Any, codec: Codec, place: Place, record: Any, name: str) -> Plan[Any]:
+    """The value of one stored channel of a checkpoint; LostValueError if it is no longer kept."""
+    try:
+        rows = yield client.scan_prefix(
+            place.thread, f"{place.channel(name)}/", at=record.commit_ts
+        )
+    except TrimmedError as error:
+        raise _lost(place, record, f"channel {name}") from error
+    return read_channels(codec, place, record, rows, [name])[name][1]
 
 
 def load(client: Any, codec: Codec, place: Place, record: Any) -> Plan[CheckpointTuple]:
@@ -131,9 +166,10 @@ def checkpoint_of(
     content = dict(record.value)
     del content["values"]
     parent_id, metadata = content.pop("parent"), content.pop("metadata")
+    values = {name: value for name, (_, value) in channels.items()}
     return CheckpointTuple(
         place.config(content["id"]),
-        {**content, "channel_values": {name: value for name, (_, value) in channels.items()}},
+        values.get(WHOLE_CHECKPOINT) or {**content, "channel_values": values},
         codec.metadata(metadata),
         place.config(parent_id) if parent_id else None,
         writes,
@@ -145,15 +181,23 @@ def ordered_writes(
 ) -> tuple[list[Write], list[str]]:
     """What tasks wrote after a checkpoint, in LangGraph's order, and keys that nothing names."""
     packed, unnamed = unpack_records(place.thread, rows)
-    writes: dict[tuple[str, int], tuple[Any, Write]] = {}
-    for one in packed:
-        task, number = one.key.rsplit("/", 2)[1:]
-        for index, channel, kind, data in _written(one, number):
-            order = writes_sort_key(one.about["path"], unquote(task), index)
-            write = unquote(task), channel, codec.serde.loads_typed((kind, data))
+    writes = sorted(
+        stored_writes(packed), key=lambda write: writes_sort_key(write.path, write.task, write.idx)
+    )
+    return [(write.task, write.channel, codec.loads(*write.value)) for write in writes], unnamed
+
+
+def stored_writes(records: Iterable[Packed]) -> list[StoredWrite]:
+    """The pending writes in the records of one checkpoint, still serialized."""
+    writes: dict[tuple[str, int], StoredWrite] = {}
+    for record in records:
+        task, number = record.key.rsplit("/", 2)[1:]
+        for idx, channel, kind, data in _written(record, number):
+            value = Serialized(kind, data)
+            write = StoredWrite(record.about["path"], unquote(task), idx, channel, value)
             # Of one that is stored twice, the first counts.
-            writes.setdefault((task, index), (order, write))
-    return [write for _, write in sorted(writes.values(), key=lambda one: one[0])], unnamed
+            writes.setdefault((task, idx), write)
+    return list(writes.values())
 
 
 def _written(packed: Packed, number: str) -> Iterator[tuple[int, str, str, bytes]]:
@@ -168,10 +212,15 @@ def _written(packed: Packed, number: str) -> Iterator[tuple[int, str, str, bytes
         at += size_bytes
 
 
-def ancestors(client: Any, place: Place, record: Any, channels: Iterable[str]) -> Plan[list[Any]]:
-    """The records before this one back to where each channel has a value, the newest first."""
-    found, near, left = [], dict[str, Any](), set(channels)
-    while left and record.value["parent"]:
+def ancestors(
+    client: Any, codec: Codec, place: Place, record: Any, channels: Iterable[str]
+) -> Plan[Ancestors]:
+    """Walks a checkpoint's parents until each channel has a value, or a cycle closes."""
+    found: list[Any] = []
+    seeds, near, left = dict[str, Any](), dict[str, Any](), set(channels)
+    visited = {record.value["id"]}
+    while left and record.value["parent"] and record.value["parent"] not in visited:
+        visited.add(record.value["parent"])
         key = place.checkpoint(record.value["parent"])
         if key not in near:
             # Later ids are higher, so most of those before it lie right below.
@@ -179,11 +228,27 @@ def ancestors(client: Any, place: Place, record: Any, channels: Iterable[str]) -
             parent, others = yield client.read(Get(place.thread, key), below)
             near = {row.key: row for row in (parent, *others) if row.exists}
         if key not in near:
-            break
+            return Ancestors(found, seeds, is_broken=True)
         record = near[key]
         found.append(record)
-        left.difference_update(record.value["values"])
-    return found
+        stored = record.value["values"]
+        if WHOLE_CHECKPOINT in stored:
+            stored = yield from _whole_values(client, codec, place, record)
+        seeds |= dict.fromkeys(left.intersection(stored), record)
+        left.difference_update(stored)
+    return Ancestors(found, seeds, is_broken=False)
+
+
+def _whole_values(client: Any, codec: Codec, place: Place, record: Any) -> Plan[Any]:
+    """The channel values of a checkpoint that is stored as a single value."""
+    whole = yield from load_channel(client, codec, place, record, WHOLE_CHECKPOINT)
+    return whole["channel_values"]
+
+
+def _seed(client: Any, codec: Codec, place: Place, record: Any, name: str) -> Plan[Any]:
+    if WHOLE_CHECKPOINT in record.value["values"]:
+        return (yield from _whole_values(client, codec, place, record))[name]
+    return (yield from load_channel(client, codec, place, record, name))
 
 
 def delta_history(client: Any, codec: Codec, config: Any, channels: Iterable[str]) -> Plan[Any]:
@@ -200,7 +265,11 @@ def delta_history(client: Any, codec: Codec, config: Any, channels: Iterable[str
         targets = yield client.scan_prefix(place.thread, place.checkpoints, limit=1, reverse=True)
     if not (targets and history):
         return history
-    left, records = set(history), (yield from ancestors(client, place, targets[0], history))
+    target, left = targets[0], set(history)
+    records, seeds, is_broken = yield from ancestors(client, codec, place, target, history)
+    deltas = set(delta_channels(codec.metadata(target.value["metadata"])))
+    if is_broken and (incomplete := (left & deltas) - seeds.keys()):
+        raise _lost(place, target, f"the history of channel {min(incomplete)}")
     for start in range(0, len(records), ANCESTORS_AT_ONCE):
         some = records[start : start + ANCESTORS_AT_ONCE]
         scans = [Scan(place.thread, place.writes(one.value["id"])) for one in some]
@@ -208,10 +277,8 @@ def delta_history(client: Any, codec: Codec, config: Any, channels: Iterable[str
             for write in reversed(ordered_writes(codec, place, rows)[0]):
                 if write[1] in left:
                     history[write[1]]["writes"].insert(0, write)
-            for name in left.intersection(record.value["values"]):
-                key, at = f"{place.channel(name)}/", record.commit_ts
-                pieces = yield client.scan_prefix(place.thread, key, at=at)
-                _, history[name]["seed"] = read_channels(codec, place, record, pieces, [name])[name]
+            for name in [name for name, seed in seeds.items() if seed is record]:
+                history[name]["seed"] = yield from _seed(client, codec, place, record, name)
                 left.discard(name)
     return history
 

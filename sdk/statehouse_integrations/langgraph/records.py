@@ -7,7 +7,7 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -21,9 +21,19 @@ if TYPE_CHECKING:
 
     from statehouse_integrations.clients import Plan
 
+THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
+CHANNELS: Final = "langgraph/channel/"
 WRITES: Final = "langgraph/write/"
 NEWEST: Final = "langgraph/newest/"
+TRANSCRIPTS: Final = "langgraph/transcript/"
+
+WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
+"""The only channel of an imported checkpoint that could not be split, such as an encrypted one."""
+
+# Kinds of imported values that the source did not pass through the application's serializer.
+_PLAIN_JSON: Final = "statehouse-json"
+_SERIALIZED_LIST: Final = "statehouse-list"
 
 # A transaction may have 3 MiB; names, headers and the checkpoint need room, too.
 COMMIT_BYTES_MAX: Final = 2_900_000
@@ -66,7 +76,7 @@ class Place:
     @property
     def channels(self) -> str:
         """What the keys of its channels begin with."""
-        return f"langgraph/channel/{quoted(self.ns)}/"
+        return f"{CHANNELS}{quoted(self.ns)}/"
 
     @property
     def newest(self) -> str:
@@ -87,7 +97,7 @@ class Place:
 
     def transcript(self, transcript_id: str) -> str:
         """The key of a transcript."""
-        return f"langgraph/transcript/{quoted(self.ns)}/{quoted(transcript_id)}"
+        return f"{TRANSCRIPTS}{quoted(self.ns)}/{quoted(transcript_id)}"
 
     def config(self, checkpoint_id: str) -> dict[str, Any]:
         """The config of LangGraph that names a checkpoint here."""
@@ -107,6 +117,30 @@ def as_json(facts: Any) -> bytes:
         return msgspec.json.encode(facts)
     except (TypeError, ValueError):
         return json.dumps(facts).encode()
+
+
+class Serialized(NamedTuple):
+    """A value as a serializer's `dumps_typed` returns it."""
+
+    kind: str
+    data: bytes
+
+    @classmethod
+    def of_json(cls, value: Any) -> Self:
+        """A JSON value, readable whichever serializer the application uses."""
+        return cls(_PLAIN_JSON, json.dumps(value).encode())
+
+    @classmethod
+    def of_list(cls, items: Iterable[Serialized]) -> Self:
+        """A list of values, built without deserializing them."""
+        return cls(_SERIALIZED_LIST, msgspec.msgpack.encode([tuple(item) for item in items]))
+
+
+class _PassThrough:
+    """A serializer that leaves values serialized, so copying them needs no class and no key."""
+
+    def dumps_typed(self, value: Any) -> Serialized:
+        return value if isinstance(value, Serialized) else Serialized.of_json(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +165,15 @@ class Codec:
 
     def unpack(self, packed: Packed) -> Any:
         """The value."""
-        return self.serde.loads_typed((packed.about["kind"], packed.data))
+        return self.loads(packed.about["kind"], packed.data)
+
+    def loads(self, kind: str, data: bytes) -> Any:
+        """Deserializes a stored value."""
+        if kind == _PLAIN_JSON:
+            return json.loads(data)
+        if kind == _SERIALIZED_LIST:
+            return [self.loads(*item) for item in msgspec.msgpack.decode(data)]
+        return self.serde.loads_typed((kind, data))
 
     def plain(self, metadata: Any) -> dict[str, Any]:
         """Metadata as JSON, for people and filters; what JSON cannot hold is serialized."""
@@ -146,7 +188,17 @@ class Codec:
         if plain.keys() != {"serialized"}:
             return plain
         kind, data = plain["serialized"]
-        return self.serde.loads_typed((kind, base64.b64decode(data)))
+        return self.loads(kind, base64.b64decode(data))
+
+
+class RawCodec(Codec):
+    """Reads and writes values as `Serialized`, byte for byte."""
+
+    def __init__(self) -> None:
+        super().__init__(_PassThrough())
+
+    def loads(self, kind: str, data: bytes) -> Serialized:
+        return Serialized(kind, data)
 
 
 def write_first(begin: Callable[[], Any], thread: str, parts: dict[str, bytes]) -> Plan[Versions]:

@@ -13,6 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
     BaseCheckpointSaver,
     get_checkpoint_id,
     get_checkpoint_metadata,
@@ -21,8 +22,7 @@ from langgraph.checkpoint.base import id as ids
 
 from statehouse import AgentNotFoundError, ConflictError, Get, InvalidRequestError, Scan
 from statehouse_integrations.clients import Clients, Connected, KeptHead
-from statehouse_integrations.langgraph import transcripts, writing
-from statehouse_integrations.langgraph.deleting import delete_for_runs, prune
+from statehouse_integrations.langgraph import deleting, transcripts, writing
 from statehouse_integrations.langgraph.reading import (
     checkpoint_of,
     delta_history,
@@ -32,7 +32,15 @@ from statehouse_integrations.langgraph.reading import (
     ordered_writes,
     read_channels,
 )
-from statehouse_integrations.langgraph.records import Codec, Place, delta_channels, quoted
+from statehouse_integrations.langgraph.records import (
+    CHECKPOINTS,
+    Codec,
+    LostValueError,
+    Place,
+    delta_channels,
+    quoted,
+)
+from statehouse_integrations.langgraph.thread_ids import check_thread_id
 from statehouse_integrations.langgraph.writing import Written
 
 if TYPE_CHECKING:
@@ -52,10 +60,16 @@ PLACES_MAX: Final = 10_000
 class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
     """A checkpointer for `invoke` and `ainvoke` alike; make one and share it.
 
-    url, options: as `Statehouse` takes them. serde: as for all savers of LangGraph. head_file:
-    keeps the last commit there, and refuses a cluster that was set back to before it. Errors are
-    those of `statehouse`; `LostValueError` if a value was erased or trimmed. ``with``, ``async
-    with``, `close` or `aclose` closes its connections.
+    Errors are those of `statehouse`, and `LostValueError` if a value was erased or trimmed.
+    ``with``, ``async with``, `close` or `aclose` closes its connections.
+
+    Args:
+        url: As for `Statehouse`.
+        serde: As for all savers of LangGraph.
+        head_file: Keeps the last commit there, and rejects a cluster rolled back to before it.
+        erase_on_delete: Makes `delete_thread`, `delete_for_runs` and `prune` erase what they
+            delete from history too. Erasing a thread also erases its copies.
+        **options: As for `Statehouse`.
     """
 
     def __init__(
@@ -64,9 +78,11 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         *,
         serde: Any = None,
         head_file: str | PathLike[str] | None = None,
+        erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(serde=serde)
+        self._erase_on_delete = erase_on_delete
         self._kept = None if head_file is None else KeptHead(head_file)
         self._clients = Clients(url, kept=self._kept, **options)
         self._written: dict[Place, Written] = {}
@@ -86,12 +102,14 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
 
         options: `ttl`, `wait_s` and `holder`, as `Statehouse.claim` takes them.
         """
+        self._clients.run(check_thread_id, str(thread_id))
         with self._clients.blocking.claim(str(thread_id), **options) as held:
             yield self._holding(held)
 
     @asynccontextmanager
     async def aclaim(self, thread_id: str, **options: Any) -> AsyncIterator[Self]:
         """As `claim`."""
+        await self._clients.arun(check_thread_id, str(thread_id))
         async with self._clients.awaiting.claim(str(thread_id), **options) as held:
             yield self._holding(held)
 
@@ -112,6 +130,7 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         self, client: Any, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
     ) -> Plan[Config]:
         place = Place.of(config)
+        yield from check_thread_id(client, place.thread)
         about = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
         new = writing.Checkpoint(checkpoint, about, parent_id, new_versions)
@@ -139,20 +158,19 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         self, client: Any, config: Config, writes: Any, task_id: str, task_path: str
     ) -> Plan[None]:
         place = Place.of(config)
+        yield from check_thread_id(client, place.thread)
         stem = f"{place.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
 
         def begin() -> Any:
             return self._begin(client, place.thread, reason=f"writes of task {task_id}")
 
-        while True:
-            token = f"{self._random.getrandbits(48):012x}"
-            try:
-                tx = yield from writing.put_writes(
-                    self.codec, begin, place.thread, stem, writes, task_path, token
-                )
-                break
-            except ConflictError:
-                continue  # Another checkpoint was put meanwhile, and deleted what nothing named.
+        numbered = [
+            (WRITES_IDX_MAP.get(channel, idx), channel, value)
+            for idx, (channel, value) in enumerate(writes)
+        ]
+        tx = yield from writing.put_writes(
+            self.codec, begin, place.thread, stem, numbered, task_path
+        )
         if tx is not None:
             yield from self._keep_head(client, tx)
 
@@ -178,6 +196,11 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
             Get(place.thread, place.newest),
             Scan(place.thread, place.channels),
         )
+        if newest.exists and (not records or newest.value > records[0].value["id"]):
+            raise LostValueError(
+                f"thread {place.thread}: its newest checkpoint, {newest.value}, is no longer kept;"
+                " continue from another checkpoint, or delete the thread"
+            )
         if not records:
             return None
         _count_on_from(records[0].value["id"])
@@ -201,12 +224,27 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
     # -- deleting and copying -------------------------------------------------------------------
 
     def _delete_thread(self, client: Any, thread_id: str) -> Plan[None]:
-        with suppress(AgentNotFoundError):
-            yield client.remove_agent(str(thread_id), actor="langgraph", reason="thread deleted")
+        thread = str(thread_id)
+        yield from check_thread_id(client, thread)
+        # Removing the agent would end this saver's own claim.
+        is_held = self._held is not None and self._held.agent_id == thread
+        delete = deleting.delete_thread_keys if is_held else deleting.delete_thread
+        # Unlike an erasure, the deletion is rejected while another client holds a claim.
+        yield from delete(client, self._begin, thread)
+        if self._erase_on_delete:
+            yield from deleting.erase_thread(client, thread)
+
+    def _delete_for_runs(self, client: Any, run_ids: Sequence[str]) -> Plan[None]:
+        erase = self._erase_on_delete
+        yield from deleting.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
     def _copy_thread(self, client: Any, source_id: str, target_id: str) -> Plan[None]:
-        with suppress(AgentNotFoundError):
-            yield client.fork(str(source_id), str(target_id), actor="langgraph")
+        source, target = str(source_id), str(target_id)
+        for thread in (source, target):
+            yield from check_thread_id(client, thread)
+        if (yield client.list_keys(source, prefix=CHECKPOINTS, limit=1)):
+            with suppress(AgentNotFoundError):  # It was deleted meanwhile.
+                yield client.fork(source, target, actor="langgraph")
 
     def _prune(self, client: Any, thread_ids: Sequence[str], strategy: str) -> Plan[None]:
         if strategy not in ("keep_latest", "delete"):
@@ -215,7 +253,9 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
             if strategy == "delete":
                 yield from self._delete_thread(client, thread_id)
             else:
-                yield from prune(client, self.codec, self._begin, thread_id)
+                yield from check_thread_id(client, thread_id)
+                erase = self._erase_on_delete
+                yield from deleting.prune(client, self.codec, self._begin, thread_id, erase)
 
     # -- the names that LangGraph calls ---------------------------------------------------------
 
@@ -275,10 +315,10 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         await self._clients.arun(self._delete_thread, thread_id)
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        self._clients.run(delete_for_runs, self.codec, self._begin, run_ids)
+        self._clients.run(self._delete_for_runs, run_ids)
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
-        await self._clients.arun(delete_for_runs, self.codec, self._begin, run_ids)
+        await self._clients.arun(self._delete_for_runs, run_ids)
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         self._clients.run(self._copy_thread, source_thread_id, target_thread_id)

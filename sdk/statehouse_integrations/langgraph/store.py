@@ -25,6 +25,7 @@ from langgraph.store.memory import _compare_values, _does_match
 from statehouse import ConflictError, Get, Scan
 from statehouse_integrations.batching import OPERATIONS_MAX, batches
 from statehouse_integrations.clients import Clients, Connected
+from statehouse_integrations.deletion import erase_values
 from statehouse_integrations.langgraph.records import as_json
 
 if TYPE_CHECKING:
@@ -43,14 +44,25 @@ AGENTS: Final = "store/"
 class StatehouseStore(Connected, BaseStore):
     """A store for `put`, `search` and so on, and for `aput` and `asearch` alike.
 
-    url, options: as `Statehouse` takes them. ttl_config: as for the official stores. Filters work
-    as in these; a `query` does not rank, as there is no index of meanings. ``with``, ``async
-    with``, `close` or `aclose` closes its connections.
+    Filters work as in the official stores; a `query` does not rank, as there is no semantic index.
+    ``with``, ``async with``, `close` or `aclose` closes its connections.
+
+    Args:
+        url: As for `Statehouse`.
+        ttl_config: As for the official stores.
+        erase_on_delete: Makes `delete` erase all values that the item ever had.
+        **options: As for `Statehouse`.
     """
 
     def __init__(
-        self, url: str | Sequence[str] | None = None, *, ttl_config: Any = None, **options: Any
+        self,
+        url: str | Sequence[str] | None = None,
+        *,
+        ttl_config: Any = None,
+        erase_on_delete: bool = False,
+        **options: Any,
     ) -> None:
+        self._erase_on_delete = erase_on_delete
         self.ttl_config = ttl_config
         self._clients = Clients(url, **options)
 
@@ -81,7 +93,7 @@ class StatehouseStore(Connected, BaseStore):
             rows = _rows(asked, islice(answers, len(asked)))
             result = None
             if isinstance(op, PutOp):
-                puts[_place(op.namespace, op.key)] = op, rows[0][1]
+                puts[item_place(op.namespace, op.key)] = op, rows[0][1]
             elif isinstance(op, GetOp):
                 rows = [row for row in rows if row[1].exists]
                 result = _item(Item, *rows[0]) if rows else None
@@ -95,6 +107,9 @@ class StatehouseStore(Connected, BaseStore):
                 kept += rows
         if self.ttl_config and self.ttl_config.get("refresh_on_read"):
             yield from _refresh(client, kept)
+        if self._erase_on_delete:
+            yield from _erase_deleted(client, ops)
+            puts = {place: put for place, put in puts.items() if put[0].value is not None}
         yield from _write(client, puts)
         return results
 
@@ -106,9 +121,14 @@ def _folder(names: Names) -> str:
     return "".join(f"{quote(name, safe=' ~|@')}/" for name in names)
 
 
-def _place(namespace: Names, key: str) -> tuple[str, str]:
+def item_place(namespace: Names, key: str) -> tuple[str, str]:
     """The agent and the key of an item; no folder begins with a colon."""
     return f"{AGENTS}{namespace[0]}", f"{_folder(namespace[1:])}:{quote(key, safe=' ~|@')}"
+
+
+def _is_item(key: str) -> bool:
+    """False for other keys in the store's agents, such as those of a thread with the same id."""
+    return key.rpartition("/")[2].startswith(":")
 
 
 def _names(agent: str, key: str) -> tuple[Names, str]:
@@ -127,7 +147,7 @@ def _is_everywhere(op: Any) -> bool:
 def _queries(op: Any, agents: list[str]) -> list[Get | Scan]:
     """What an operation needs to read."""
     if isinstance(op, GetOp | PutOp):
-        return [Get(*_place(op.namespace, op.key))]
+        return [Get(*item_place(op.namespace, op.key))]
     if _is_everywhere(op):
         return [Scan(agent) for agent in agents]
     if isinstance(op, SearchOp):
@@ -140,7 +160,7 @@ def _rows(queries: list[Get | Scan], answers: Iterable[Any]) -> list[Row]:
     rows: list[Row] = []
     for query, answer in zip(queries, answers, strict=True):
         records = answer if isinstance(query, Scan) else [answer]
-        rows += [(query.agent_id, record) for record in records]
+        rows += [(query.agent_id, record) for record in records if _is_item(record.key)]
     return rows
 
 
@@ -161,7 +181,7 @@ def _search(op: Any, rows: list[Row]) -> list[Row]:
 def _namespaces(client: Any, op: Any, agents: list[str]) -> Plan[list[Names]]:
     found: set[Names] = set()
     for agent in agents:
-        for key in (yield client.list_keys(agent)):
+        for key in filter(_is_item, (yield client.list_keys(agent))):
             namespace, _ = _names(agent, key)
             if all(_does_match(condition, namespace) for condition in op.match_conditions or ()):
                 found.add(namespace[: op.max_depth])
@@ -209,6 +229,14 @@ def _write(client: Any, puts: dict[tuple[str, str], tuple[Any, StateResult]]) ->
                 record["ttl_minutes"] = op.ttl
             tx.write(*place, record, ttl=_lifetime(op.ttl))
         yield tx.commit()
+
+
+def _erase_deleted(client: Any, ops: Iterable[Any]) -> Plan[None]:
+    """Erases the items that are deleted, even if they are gone already or are put again."""
+    for op in ops:
+        if isinstance(op, PutOp) and op.value is None:
+            agent, key = item_place(op.namespace, op.key)
+            yield from erase_values(client, agent, keys=[key], actor="langgraph", reason="store")
 
 
 def _refresh(client: Any, rows: Iterable[Row]) -> Plan[None]:

@@ -20,10 +20,10 @@ from langgraph.checkpoint.serde.types import (
 from statehouse import Get, Scan
 from statehouse_integrations.langgraph.pieces import told_keys
 from statehouse_integrations.langgraph.reading import read_channels
-from statehouse_integrations.langgraph.records import unpack_records
+from statehouse_integrations.langgraph.records import LostValueError, unpack_records
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from statehouse import StateResult
     from statehouse_integrations.clients import Plan
@@ -83,7 +83,7 @@ def prepare(
 def read(client: Any, codec: Codec, place: Place, ref: Any) -> Plan[Any]:
     """The transcript up to a pointer, with the entries it has from those it forked from."""
     entries: list[Any] = []
-    has_later = None
+    has_later, was_stored = None, False
     transcript_id, head = ref.transcript_id, ref.head
     while transcript_id is not None:
         key = place.transcript(transcript_id)
@@ -91,6 +91,7 @@ def read(client: Any, codec: Codec, place: Place, ref: Any) -> Plan[Any]:
         record = log.value or {"fork": None, "last": 0}
         if has_later is None:
             has_later = record["last"] > ref.head
+            was_stored = record["last"] >= ref.head if log.exists else log.version > 0
         for packed in unpack_records(place.thread, rows)[0]:
             first = int(packed.key.rpartition("/")[2])
             if first <= head:
@@ -100,11 +101,41 @@ def read(client: Any, codec: Codec, place: Place, ref: Any) -> Plan[Any]:
         fork = record["fork"]
         transcript_id, head = (fork[0], min(head, fork[1])) if fork else (None, 0)
     if len(entries) != ref.head:
-        raise ValueError(
+        raise (LostValueError if was_stored else ValueError)(
             f"transcript {ref.transcript_id} of thread {place.thread} has {len(entries)} entries up"
             f" to {ref.head}"
         )
     return _Transcript(ref.transcript_id, sorted(entries, key=lambda one: one.seq), has_later)
+
+
+def pointers(values: Iterable[Any]) -> list[Any]:
+    """The channel values that point to transcripts."""
+    return [value for value in values if isinstance(value, _TranscriptRef)]
+
+
+def unreachable_entries(place: Place, refs: Iterable[Any], rows: Iterable[Any]) -> set[str]:
+    """The keys of entries, and of their parts, to which none of the pointers leads.
+
+    Args:
+        place: The graph that the pointers belong to.
+        refs: The pointers of all its checkpoints.
+        rows: Rows of the thread that include all its transcripts.
+    """
+    values = {row.key: row.value for row in rows if row.key.startswith(place.transcript(""))}
+    heads: dict[str, int] = {}
+    for ref in refs:
+        pointer: tuple[str, int] | None = (ref.transcript_id, ref.head)
+        while pointer is not None:
+            key, head = place.transcript(pointer[0]), pointer[1]
+            heads[key] = max(head, heads.get(key, 0))
+            fork = values[key]["fork"] if key in values else None
+            pointer = (fork[0], min(head, fork[1])) if fork else None
+    unreachable = set()
+    for key, value in values.items():
+        log, _, entry = key.rpartition("/")
+        if isinstance(value, bytes) and int(entry.partition(".")[0]) > heads.get(log, 0):
+            unreachable.add(key)
+    return unreachable
 
 
 def _write_of(value: Any) -> Any:

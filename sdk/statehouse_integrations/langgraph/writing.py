@@ -7,10 +7,10 @@ comes, nothing refers to what was written: the next checkpoint deletes it.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
-from langgraph.checkpoint.base import WRITES_IDX_MAP
-
+from statehouse import ConflictError
 from statehouse_integrations.langgraph import transcripts
 from statehouse_integrations.langgraph.pieces import cut
 from statehouse_integrations.langgraph.records import (
@@ -60,11 +60,15 @@ class Checkpoint:
     metadata: dict[str, Any]
     parent_id: str | None
     changed: Any
+    lost: tuple[str, ...] = ()
+    """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
 
     def record(self, codec: Codec, channels: dict[str, tuple[Any, Value]]) -> dict[str, Any]:
         """What is stored of it beside the values of its channels."""
         record = {name: part for name, part in self.content.items() if name != "channel_values"}
         values = {name: value.told() for name, (_, value) in channels.items()}
+        # They name a piece that never exists, so reading them still raises LostValueError.
+        values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
         about = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
         return record | {"values": values} | about
 
@@ -112,25 +116,29 @@ def put(
 
 
 def put_writes(
-    codec: Codec, begin: Begin, thread: str, stem: str, writes: Sequence[Any], path: str, token: str
+    codec: Codec, begin: Begin, thread: str, stem: str, writes: Sequence[Any], path: str
 ) -> Plan[Any]:
     """Commits what a task wrote; returns the transaction, or None if there was nothing.
 
-    stem: what the keys of the task's writes begin with. token: as for `pack_records`.
+    stem: what the keys of the task's writes begin with. writes: index, channel and value of each.
     """
     if not writes:
         return None
     packed = _pack_writes(codec, stem, writes, path)
-    records, parts = pack_records(packed, token)
-    required = yield from write_first(begin, thread, parts)
-    tx = begin()
-    for key, value in records.items():
-        # Errors and interrupts have numbers below 0 and may change; else the first counts.
-        write = tx.write if key.startswith(f"{stem}-") else tx.create
-        write(thread, key, value)
-    _require(tx, thread, required)
-    yield tx.commit()
-    return tx
+    while True:
+        records, parts = pack_records(packed, token_hex(6))
+        required = yield from write_first(begin, thread, parts)
+        tx = begin()
+        for key, value in records.items():
+            # Errors and interrupts have numbers below 0 and may change; else the first counts.
+            write = tx.write if key.startswith(f"{stem}-") else tx.create
+            write(thread, key, value)
+        _require(tx, thread, required)
+        try:
+            yield tx.commit()
+        except ConflictError:
+            continue  # Another checkpoint was put meanwhile, and deleted what nothing named.
+        return tx
 
 
 def _cut_changed(
@@ -180,8 +188,7 @@ def _pack_writes(codec: Codec, stem: str, writes: Sequence[Any], path: str) -> l
     It is named by their number: a task may add to its writes, and then stores all of them again.
     """
     packed, index, parts = [], [], []
-    for place, (channel, value) in enumerate(writes):
-        number = WRITES_IDX_MAP.get(channel, place)
+    for number, channel, value in writes:
         if number < 0:
             packed.append(codec.pack(f"{stem}{number}", value, channel=channel, path=path))
             continue

@@ -10,6 +10,7 @@ from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
 from statehouse_sdk.calls import erasure, marks
 from statehouse_sdk.client._async.time_travel import AsyncTimeTravel
 from statehouse_sdk.errors import InvalidRequestError, NotFoundError
+from statehouse_sdk.managed import check_erasable
 from statehouse_sdk.models.events import ErasureMark, RuleMark
 from statehouse_sdk.wire import requests
 from statehouse_sdk.wire.requests import (
@@ -147,6 +148,7 @@ class AsyncRetention(AsyncTimeTravel):
 
         Raises:
             AgentNotFoundError: The agent never existed.
+            ManagedKeyError: An integration could not detect that this part of its data is gone.
             NotFoundError: No generation of the agent ever wrote or inherited such a key.
             OutcomeUnknownError: The erasure may have committed. It is safe to repeat.
         """
@@ -161,9 +163,10 @@ class AsyncRetention(AsyncTimeTravel):
             checked_name(prefix, "prefix", empty=True),
             checked_number(before, "before"),
         )
+        check_erasable(checked_name(agent_id, "agent_id"), what.key or what.prefix)
         request = erasure.ErasureRequest(
             self._namespace(namespace),
-            checked_name(agent_id, "agent_id"),
+            agent_id,
             what,
             metadata.get("reason", ""),
             requests.metadata(**metadata),

@@ -11,6 +11,7 @@ from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
 from statehouse_sdk.calls import erasure, marks
 from statehouse_sdk.client._sync.time_travel import TimeTravel
 from statehouse_sdk.errors import InvalidRequestError, NotFoundError
+from statehouse_sdk.managed import check_erasable
 from statehouse_sdk.models.events import ErasureMark, RuleMark
 from statehouse_sdk.wire import requests
 from statehouse_sdk.wire.requests import (
@@ -148,6 +149,7 @@ class Retention(TimeTravel):
 
         Raises:
             AgentNotFoundError: The agent never existed.
+            ManagedKeyError: An integration could not detect that this part of its data is gone.
             NotFoundError: No generation of the agent ever wrote or inherited such a key.
             OutcomeUnknownError: The erasure may have committed. It is safe to repeat.
         """
@@ -162,9 +164,10 @@ class Retention(TimeTravel):
             checked_name(prefix, "prefix", empty=True),
             checked_number(before, "before"),
         )
+        check_erasable(checked_name(agent_id, "agent_id"), what.key or what.prefix)
         request = erasure.ErasureRequest(
             self._namespace(namespace),
-            checked_name(agent_id, "agent_id"),
+            agent_id,
             what,
             metadata.get("reason", ""),
             requests.metadata(**metadata),

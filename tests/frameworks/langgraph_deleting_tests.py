@@ -1,0 +1,291 @@
+"""Deleting and erasing change only what they name, and never leave a different value."""
+
+from uuid import uuid4
+
+import pytest
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.base import empty_checkpoint
+from statehouse_integrations.langgraph import (
+    LostValueError,
+    StatehouseSaver,
+    StatehouseStore,
+    deleting,
+    thread_ids,
+)
+
+from statehouse import (
+    InvalidRequestError,
+    ManagedKeyError,
+    StaleOwnerError,
+    Statehouse,
+    StatehouseError,
+)
+from tests.frameworks.langgraph_tests import THREAD, chat, two_steps, with_deltas
+
+COPY = {"configurable": {"thread_id": "copy"}}
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, f"test-{uuid4()}") as client:
+        yield client
+
+
+@pytest.fixture
+def saver(url, client):
+    with StatehouseSaver(url, namespace=client.namespace) as saver:
+        yield saver
+
+
+@pytest.fixture
+def erasing(url, client):
+    with StatehouseSaver(url, namespace=client.namespace, erase_on_delete=True) as saver:
+        yield saver
+
+
+def run(run_id):
+    return THREAD | {"metadata": {"run_id": run_id}}
+
+
+def is_in_history(client, text):
+    """Whether any value or key name that the namespace ever had contains the text."""
+    operations = (operation for event in client.replay() for operation in event.operations)
+    return any(text in repr((operation.key, operation.value)) for operation in operations)
+
+
+def test_generic_operations_are_rejected_for_real_threads(client, saver):
+    app = two_steps(saver)
+    app.invoke({"log": ["a"]}, THREAD)
+    early = client.head().commit_ts
+    saver.copy_thread("t", "copy")
+    for config in (COPY, THREAD):
+        app.invoke({"log": ["b"]}, config)
+    before, late = list(saver.list(THREAD)), client.head().commit_ts
+    for operation in (
+        lambda: client.merge("copy", "t", choose="target"),
+        lambda: client.restore("t", early),
+        lambda: client.revert("t", late),
+    ):
+        with pytest.raises(ManagedKeyError):
+            operation()
+    assert list(saver.list(THREAD)) == before
+
+
+@pytest.mark.parametrize("kind", ["saver", "erasing"])
+def test_deleting_a_thread_leaves_other_keys_and_their_history(request, client, kind):
+    saver = request.getfixturevalue(kind)
+    for key in ("invoice", "total"):
+        written = client.put("t", key, 7)
+        saver.delete_thread("t")
+        saver.copy_thread("t", "copy")
+        two_steps(saver).invoke({"log": []}, THREAD)
+        saver.prune(["t"], strategy="delete")
+        assert saver.get_tuple(THREAD) is None
+        assert client.list_keys("t") == [key]
+        assert client.get_state("t", key, at=written).value == 7
+        client.delete("t", key)
+    assert client.list_agents() == ["t"]
+
+
+def test_an_emptied_thread_is_removed_but_no_other_empty_agent(client, saver):
+    two_steps(saver).invoke({"log": []}, run("a"))
+    saver.delete_for_runs(["a"])
+    client.put("other", "key", 1)
+    client.delete("other", "key")
+    for name in ("t", "t", "other", "unknown"):
+        saver.delete_thread(name)
+    assert client.list_agents() == ["other"]
+
+
+def test_agents_of_other_integrations_are_no_threads(url, client, saver):
+    config = {"configurable": {"thread_id": "store/ada", "checkpoint_id": "1"}}
+    two_steps(saver).invoke({"log": []}, THREAD)
+    with StatehouseStore(url, namespace=client.namespace) as store:
+        store.put(("ada", "langgraph", "checkpoint"), "likes", {"text": "tea"})
+        for operation in (
+            lambda: saver.put(config, empty_checkpoint(), {}, {}),
+            lambda: saver.put_writes(config, [("log", 1)], "task"),
+            lambda: saver.delete_thread("store/ada"),
+            lambda: saver.prune(["store/ada"]),
+            lambda: saver.copy_thread("store/ada", "copy"),
+            lambda: saver.copy_thread("t", "store/bob"),
+            lambda: saver.claim("store/ada").__enter__(),
+        ):
+            with pytest.raises(InvalidRequestError, match="not a valid thread id"):
+                operation()
+        assert len(store.search(())) == len(client.list_keys("store/ada")) == 1
+
+
+def test_an_existing_thread_with_a_reserved_id_stays_usable(url, client, saver, monkeypatch):
+    app, config = two_steps(saver), {"configurable": {"thread_id": "store/ada"}}
+    with monkeypatch.context() as patch:
+        patch.setattr(thread_ids, "RESERVED_PREFIXES", ())
+        app.invoke({"log": []}, config)
+    with StatehouseStore(url, namespace=client.namespace) as store:
+        store.put(("ada",), "likes", {"text": "tea"})
+        assert len(app.invoke({"log": []}, config)["log"]) == 4
+        assert (len(store.search(())), store.list_namespaces()) == (1, [("ada",)])
+        saver.delete_thread("store/ada")
+        assert client.list_keys("store/ada") == [":likes"]
+
+
+def test_a_cycle_of_parents_ends_the_delta_history(saver):
+    config, first = THREAD, empty_checkpoint()
+    for checkpoint in (first, empty_checkpoint(), first):
+        config = saver.put(config, checkpoint, {}, {})
+    history = saver.get_delta_channel_history(config=config, channels=["log"])
+    assert history == {"log": {"writes": []}}
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+@pytest.mark.parametrize("make", [two_steps, with_deltas, chat])
+def test_erasing_any_one_key_gives_the_same_state_or_a_typed_error(client, saver, make, durability):
+    app = make(saver)
+    for number in range(2):
+        state = {"log": [f"turn {number}"], "messages": [HumanMessage("hi", id=str(number))]}
+        app.invoke(state, THREAD, durability=durability)
+    expected = app.get_state(THREAD).values
+    lost = 0
+    for number, key in enumerate(client.list_keys("t")):
+        saver.copy_thread("t", str(number))
+        try:
+            client.erase(str(number), key=key, wait_s=0)
+            assert app.get_state({"configurable": {"thread_id": number}}).values == expected, key
+        except (LostValueError, ManagedKeyError):
+            lost += 1
+    assert lost
+
+
+def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver, erasing):
+    app = two_steps(saver)
+    app.invoke({"log": ["secret"]}, THREAD)
+    for name in ("copy", "spare", "untouched"):
+        saver.copy_thread("t", name)
+    app.invoke({"log": []}, COPY)
+    erasing.delete_thread("spare")
+    assert app.get_state(THREAD).values["log"][0] == "secret"
+    saver.delete_thread("t")
+    assert is_in_history(client, "secret")
+    for name in ("t", "t", "unknown"):
+        erasing.delete_thread(name)
+    assert not is_in_history(client, "secret")
+    assert client.list_agents() == []
+    assert app.invoke({"log": []}, COPY)["log"] == ["first", "second"]
+
+
+def test_a_copy_that_cannot_be_erased_is_named(saver, erasing):
+    app = two_steps(saver)
+    for config in (THREAD, COPY):
+        app.invoke({"log": []}, config)
+    saver.delete_thread("copy")
+    saver.copy_thread("t", "copy")
+    app.invoke({"log": []}, COPY)
+    with pytest.raises(StatehouseError, match=r"its copies \['copy'\] were not"):
+        erasing.delete_thread("t")
+
+
+@pytest.mark.parametrize("middle", ["t", "middle"])
+def test_pruning_spares_a_copy_whose_source_was_deleted(saver, erasing, middle):
+    app = two_steps(saver)
+    app.invoke({"log": []}, THREAD)
+    if middle != "t":
+        saver.copy_thread("t", middle)
+    saver.copy_thread(middle, "copy")
+    saver.delete_thread(middle)
+    app.invoke({"log": []}, THREAD)
+    with pytest.raises(InvalidRequestError, match="Delete the copy first"):
+        erasing.prune(["t"])
+
+
+@pytest.mark.parametrize("kind", ["saver", "erasing"])
+def test_the_holder_of_a_claim_may_prune_and_delete(request, kind):
+    saver = request.getfixturevalue(kind)
+    with saver.claim("t") as owner:
+        two_steps(owner).invoke({"log": []}, THREAD)
+        with pytest.raises(StaleOwnerError):
+            saver.delete_thread("t")
+        owner.prune(["t"])
+        assert len(list(owner.list(THREAD))) == 1
+        owner.delete_thread("t")
+    assert saver.get_tuple(THREAD) is None
+
+
+@pytest.mark.parametrize("make", [two_steps, with_deltas, chat])
+def test_erasing_a_run_keeps_every_other_checkpoint(client, erasing, make):
+    app = make(erasing)
+
+    def turn(text, name):
+        message = HumanMessage(text, id=name)
+        return app.invoke({"log": [text], "messages": [message]}, run(name))
+
+    turn("public", "a")
+    before = list(app.get_state_history(THREAD))
+    turn("secret", "b")
+    erasing.delete_for_runs(["b"])
+    assert not is_in_history(client, "secret")
+    assert list(app.get_state_history(THREAD)) == before
+    state = repr(turn("later", "c"))
+    assert ("public" in state, "secret" in state, "later" in state) == (True, False, True)
+    erasing.delete_for_runs(["a", "c"])
+    erasing.delete_for_runs(["a"])
+    assert not is_in_history(client, "public")
+
+
+def put_draft(saver, config, text):
+    checkpoint = empty_checkpoint() | {"channel_values": {"draft": text, "title": "unchanged"}}
+    checkpoint["channel_versions"] = {"draft": text, "title": "1"}
+    return saver.put(config, checkpoint, {}, {"draft": text})
+
+
+def test_pruning_erases_old_values_unless_a_copy_needs_them(client, erasing):
+    config = put_draft(erasing, put_draft(erasing, THREAD, "secret"), "public")
+    erasing.put_writes(config, [("draft", "pending")], "task")
+    newest = erasing.get_tuple(THREAD)
+    erasing.copy_thread("t", "copy")
+    with pytest.raises(InvalidRequestError, match="Delete the copy first"):
+        erasing.prune(["t"])
+    assert len(list(erasing.list(THREAD))) == 2
+    erasing.delete_thread("copy")
+    erasing.prune(["t"])
+    assert list(erasing.list(THREAD)) == [newest]
+    assert not is_in_history(client, "secret")
+
+
+def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
+    position, commits = 0, 0
+    while commits >= position:
+        thread, commits = {"configurable": {"thread_id": str(position)}}, 0
+        config = put_draft(saver, put_draft(saver, thread, "secret"), "public")
+
+        def begin(*names, **metadata):
+            nonlocal commits, config
+            if commits == position:  # noqa: B023  # it ends before the next round
+                config = put_draft(saver, config, "public")
+                assert saver.get_tuple(thread).config == config  # noqa: B023  # as above
+            commits += 1
+            return saver._begin(*names, **metadata)
+
+        saver._clients.run(deleting.prune, saver.codec, begin, str(position), True)
+        for checkpoint in (config, put_draft(saver, config, "public")):
+            values = saver.get_tuple(checkpoint).checkpoint["channel_values"]
+            assert values == {"draft": "public", "title": "unchanged"}
+        position += 1
+    assert position > 4
+
+
+def test_a_lost_value_stays_lost_when_its_checkpoint_is_rewritten(client, erasing):
+    put_draft(erasing, put_draft(erasing, THREAD, "old"), "new")
+    client.erase("t", prefix="langgraph/channel//title/", wait_s=0)
+    erasing.prune(["t"])
+    with pytest.raises(LostValueError, match="channel title"):
+        erasing.get_tuple(THREAD)
+
+
+async def test_the_store_erases_all_values_of_a_deleted_item(url, client):
+    async with StatehouseStore(url, namespace=client.namespace, erase_on_delete=True) as store:
+        for key, text in (("a", "secret"), ("a", "new"), ("ab", "public")):
+            await store.aput(("ada",), key, {"text": text})
+        for namespace, key in ((("ada",), "a"), (("ada",), "never"), (("nobody",), "a")):
+            await store.adelete(namespace, key)
+        assert [item.key for item in await store.asearch(())] == ["ab"]
+    assert not is_in_history(client, "secret")
