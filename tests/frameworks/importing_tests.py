@@ -1,21 +1,33 @@
 """Imports real files of the official stores, and goes on with what they hold."""
 
 import asyncio
+import shutil
 import sqlite3
 from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
 
+import pytest
 from agents import SQLiteSession
 from agents.extensions.memory import AdvancedSQLiteSession
 from click.testing import CliRunner
 from langchain_core.messages import AIMessage
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
+from statehouse_integrations.importing.database import open_sqlite
 from statehouse_integrations.importing.program import _copy_sessions, main
-from statehouse_integrations.langgraph import StatehouseSaver
+from statehouse_integrations.langgraph import StatehouseSaver, StatehouseStore, writing
 from statehouse_integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, UnavailableError
+from tests.frameworks.langgraph_tests import with_deltas
+
+FIXTURES = Path(__file__).parents[1] / "data" / "langgraph"
 
 
 def run(source):
@@ -76,12 +88,157 @@ def test_threads_of_langgraph_go_on(statehouse, tmp_path):
         check_that_threads_go_on(file, official)
 
 
+@pytest.fixture
+def old_app(monkeypatch):
+    """The application that wrote the fixtures."""
+    monkeypatch.syspath_prepend(FIXTURES)
+    return __import__("app")
+
+
+def check_fixture_resumes(source, app, has_store):
+    """Imports a fixture twice, and finishes its thread with the current LangGraph."""
+    code, output = run(source)
+    assert code == 0, output
+    code, output = run(source)
+    assert code == 0, output
+    assert [line.split()[0] for line in output.splitlines()] == ["0"] * (1 + has_store)
+    # LangGraph restores classes from the JSON of its first releases only if they are allowed.
+    serde = JsonPlusSerializer(allowed_json_modules=True)
+    with StatehouseSaver(serde=serde) as saver, StatehouseStore() as store:
+        state = app.build(saver).invoke(None, thread("1"))
+        item = store.get(("memories", "ada"), "allergy")
+    assert [message.content for message in state["messages"]] == ["hi", "a", "b"]
+    assert (state["order"], state["stage"]) == (app.Order(7), app.Stage.PAID)
+    assert (item and item.value) == ({"text": "peanuts"} if has_store else None)
+    assert run(source)[0] == 0
+
+
+@pytest.mark.parametrize("release", ["1.0.0", "2.0.0", "2.0.10", "3.0.1"])
+def test_files_of_earlier_releases_are_imported(statehouse, tmp_path, old_app, release):
+    file, script = tmp_path / "old.db", (FIXTURES / f"sqlite-{release}.sql").read_text()
+    with closing(sqlite3.connect(file)) as connection:
+        connection.executescript(f"PRAGMA journal_mode=WAL; {script}")
+    before = file.read_bytes()
+    check_fixture_resumes(file, old_app, has_store="store_migrations" in script)
+    assert file.read_bytes() == before
+    copy = shutil.copy(file, tmp_path / "copy.db")
+    with SqliteSaver.from_conn_string(str(copy)) as official, StatehouseSaver() as saver:
+        expected = list(official.list(thread("1")))
+        assert len(expected) == 3
+        for original in expected:
+            imported = saver.get_tuple(original.config)
+            assert imported[:4] == original[:4]
+            assert imported.pending_writes == original.pending_writes or original is expected[0]
+
+
+class Reversing:
+    """Stands in for a cipher; the importer must not need it."""
+
+    def encrypt(self, plaintext):
+        return "reversed", plaintext[::-1]
+
+    def decrypt(self, ciphername, ciphertext):
+        return ciphertext[::-1]
+
+
+def test_encrypted_threads_are_imported_without_the_key(statehouse, tmp_path):
+    file, serde = tmp_path / "checkpoints.db", EncryptedSerializer(Reversing())
+    with SqliteSaver.from_conn_string(str(file)) as official, StatehouseSaver(serde=serde) as saver:
+        official.serde = serde
+        theirs, ours = with_deltas(official), with_deltas(saver)
+        for number in range(5):
+            log = theirs.invoke({"log": [number]}, thread("a"))["log"]
+        assert run(file)[0] == 0
+        history = list(theirs.get_state_history(thread("a")))
+        assert list(ours.get_state_history(thread("a"))) == history
+        assert ours.invoke({"log": [5]}, thread("a"))["log"] == [*log, 5, "answer"]
+        saver.prune(["a"])
+        assert ours.get_state(thread("a")).values["log"] == [*log, 5, "answer"]
+
+
+class Touching:
+    """Creates a file when it is unpickled."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def __reduce__(self):
+        return Path.touch, (self.path,)
+
+
+def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
+    file, witness = tmp_path / "checkpoints.db", tmp_path / "unpickled"
+    serde = JsonPlusSerializer(pickle_fallback=True)
+    with SqliteSaver.from_conn_string(str(file)) as official:
+        official.serde = serde
+        checkpoint = empty_checkpoint() | {"channel_values": {"tool": Touching(witness)}}
+        root = {"configurable": {"thread_id": "a", "checkpoint_ns": ""}}
+        config = official.put(root, checkpoint, {}, {})
+        official.put_writes(config, [("tool", Touching(witness))], "task")
+    assert run(file) == (0, "1 checkpoints are new, 0 were there already\n")
+    assert not witness.exists()
+    with StatehouseSaver(serde=serde) as saver:
+        assert saver.get_tuple(config).checkpoint["id"] == checkpoint["id"]
+    assert witness.exists()
+
+
+def test_what_is_left_out_is_named_and_the_rest_is_copied(statehouse, tmp_path):
+    file = tmp_path / "checkpoints.db"
+    with SqliteSaver.from_conn_string(str(file)) as official:
+        for name in ("corrupt", "store/ada", "whole"):
+            agent(official).invoke({"messages": ["Where is water?"]}, thread(name))
+        official.conn.executescript("""
+            UPDATE checkpoints SET checkpoint = substr(checkpoint, 1, 40)
+            WHERE thread_id = 'corrupt' AND parent_checkpoint_id IS NULL;
+            CREATE TABLE store_vectors (embedding); INSERT INTO store_vectors VALUES (x'00');
+            CREATE TABLE legacy (thread_id, thread_ts, checkpoint);
+        """)
+    code, output = run(file)
+    assert code == 1
+    for name in ("thread corrupt: checkpoint", "thread store/ada", "store_vectors", "table legacy"):
+        assert name in output
+    assert agent(StatehouseSaver()).get_state(thread("whole")).interrupts
+
+
+def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, tmp_path):
+    file, ada = tmp_path / "store.db", ("memories", "ada")
+    with SqliteStore.from_conn_string(str(file)) as official, StatehouseStore() as store:
+        official.setup()
+        for key, ttl in (("likes", None), ("mood", 60), ("expired", -1)):
+            official.put(ada, key, {"is": 1}, ttl=ttl)
+        official.conn.execute("UPDATE store SET created_at = '2025-01-02 03:04:05'")
+        assert run(file) == (0, "2 store items are new, 0 were there already, 1 had expired\n")
+        assert store.get(ada, "likes").created_at == datetime(2025, 1, 2, 3, 4, 5, tzinfo=UTC)
+        assert statehouse.get("store/memories", "ada/:mood")["ttl_minutes"] == 60
+        official.put(ada, "likes", {"is": 2})
+        store.put(ada, "mood", {"is": 3})
+        code, output = run(file)
+        assert (code, "store item 'mood' in 'memories.ada'" in output) == (1, True)
+        assert {item.key: item.value["is"] for item in store.search(ada)} == {"likes": 2, "mood": 3}
+
+
+def test_sessions_in_a_renamed_table_are_found_and_corrupt_rows_named(statehouse, tmp_path):
+    file, item = tmp_path / "sessions.db", {"role": "user", "content": "hello"}
+    official = SQLiteSession("ada", file, messages_table="chat")
+    asyncio.run(official.add_items([item, item]))
+    official.close()
+    with closing(sqlite3.connect(file)) as connection:
+        connection.executescript("UPDATE chat SET message_data = '{' WHERE id = 2")
+    with SqliteSaver.from_conn_string(str(file)) as saver:
+        fill(saver)
+    code, output = run(file)
+    assert code == 1
+    assert "1 items are new" in output
+    assert "session ada: not copied: row 2" in output
+    assert agent(StatehouseSaver()).get_state(thread("b/ü")).interrupts
+
+
 def test_a_broken_import_goes_on_when_it_is_repeated(statehouse, tmp_path, monkeypatch):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
         total = len(list(official.list(None)))
-    put, calls = StatehouseSaver.put, []
+    put, calls = writing.put, []
 
     def breaking(*arguments):
         calls.append(arguments)
@@ -90,10 +247,10 @@ def test_a_broken_import_goes_on_when_it_is_repeated(statehouse, tmp_path, monke
         return put(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(StatehouseSaver, "put", breaking)
+        patch.setattr(writing, "put", breaking)
         code, output = run(file)
     assert (code, len(calls)) == (1, 6)
-    assert "repeat it to go on" in output
+    assert "repeat the import to resume" in output
     assert run(file) == (0, f"{total - 5} checkpoints are new, 5 were there already\n")
     assert run(file) == (0, f"0 checkpoints are new, {total} were there already\n")
 
@@ -124,7 +281,7 @@ def test_an_agent_that_ran_meanwhile_is_imported_again(statehouse, tmp_path):
         for app, answer in ((ours, "yes"), (theirs, "no")):
             app.invoke(Command(resume=answer), thread("a"))
     code, output = run(file)
-    assert (code, "thread a: it went on in Statehouse already" in output) == (1, True)
+    assert (code, "thread a: it was continued in Statehouse" in output) == (1, True)
     assert ours.get_state(thread("a")).values["messages"][-1].content == "yes"
 
 
@@ -202,8 +359,9 @@ def test_two_imports_at_once_double_nothing(statehouse, tmp_path):
 
     async def import_twice():
         await official.add_items(items)
-        with closing(sqlite3.connect(tmp_path / "sessions.db")) as connection:
-            counts = await asyncio.gather(_copy_sessions(connection), _copy_sessions(connection))
+        with open_sqlite(tmp_path / "sessions.db") as database:
+            imports = [_copy_sessions(database, "agent_messages") for _ in range(2)]
+            counts = await asyncio.gather(*imports)
         async with AsyncStatehouse() as client:
             assert await StatehouseSession("ada", client).get_items() == items
         return sorted((one.new, one.present) for one in counts)

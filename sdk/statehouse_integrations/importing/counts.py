@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counts:
-    """What was copied, what was there already, and what could not be copied, with the reason."""
+    """What was copied, was there already, had expired, or could not be copied, with the reason."""
 
     new: int = 0
     present: int = 0
+    expired: int = 0
     refused: list[str] = field(default_factory=list)

@@ -1,145 +1,148 @@
-"""Copies threads from LangGraph's own savers for SQLite and PostgreSQL."""
+"""Copies the threads of LangGraph's official savers, and compares each copy with its source."""
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from contextlib import suppress
+from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse_integrations.langgraph.records import CHECKPOINTS, Place
+from statehouse import ConflictError
+from statehouse_integrations.langgraph import writing
+from statehouse_integrations.langgraph.reading import read_channels, stored_writes
+from statehouse_integrations.langgraph.records import (
+    CHECKPOINTS,
+    LostValueError,
+    Place,
+    RawCodec,
+    quoted,
+    unpack_records,
+)
+from statehouse_integrations.langgraph.thread_ids import check_thread_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from statehouse import Statehouse
+    from statehouse_integrations.clients import Plan
     from statehouse_integrations.importing.counts import Counts
-    from statehouse_integrations.langgraph import StatehouseSaver
+    from statehouse_integrations.importing.langgraph_tables import SaverTables
+    from statehouse_integrations.langgraph.reading import StoredWrite
+
+_CODEC: Final = RawCodec()
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
-    """An official saver, and a way to ask its database what the saver does not tell."""
-
-    saver: Any
-    query: Callable[..., list[Any]]
-    writes_table: str
-
-    def threads(self) -> list[str]:
-        """The ids of all threads."""
-        return [row[0] for row in self.query("SELECT DISTINCT thread_id FROM checkpoints")]
-
-    def checkpoints(self, thread: str) -> list[tuple[str, str]]:
-        """The namespace and the id of each checkpoint of a thread, the oldest first."""
-        rows = self.query(
-            "SELECT checkpoint_ns, checkpoint_id FROM checkpoints WHERE thread_id = {}", thread
+def copy_thread(client: Any, source: SaverTables, thread: str, counts: Counts) -> Plan[None]:
+    """Copies what Statehouse lacks of a thread, unless the thread was continued there."""
+    yield from check_thread_id(client, thread)
+    ids = [(Place(thread, ns), name) for ns, name in source.checkpoint_ids(thread)]
+    copier = _ThreadCopier(client, source, (yield from _was_continued(client, source, thread, ids)))
+    skipped = 0
+    for place, checkpoint_id in ids:
+        try:
+            skipped += not (yield from copier.copy(place, checkpoint_id, counts))
+        except (ValueError, LostValueError) as error:
+            counts.refused.append(f"thread {thread}: checkpoint {checkpoint_id}: {error}")
+    if skipped:
+        counts.refused.append(
+            f"thread {thread}: it was continued in Statehouse, so {skipped} checkpoints were not"
+            " copied"
         )
-        return sorted((ns, checkpoint_id) for ns, checkpoint_id in rows)
 
-    def task_paths(self, place: Place, checkpoint_id: str) -> dict[str, str]:
-        """The path of each task that wrote after a checkpoint; it decides the order of writes."""
-        return dict(
-            self.query(
-                f"SELECT DISTINCT task_id, task_path FROM {self.writes_table}"
-                " WHERE thread_id = {} AND checkpoint_ns = {} AND checkpoint_id = {}",
-                *(place.thread, place.ns, checkpoint_id),
+
+def _was_continued(
+    client: Any, source: SaverTables, thread: str, ids: list[tuple[Place, str]]
+) -> Plan[bool]:
+    """Whether Statehouse has checkpoints, or writes after its newest, that the source lacks."""
+    keys = yield client.list_keys(thread, prefix=CHECKPOINTS)
+    stored = [Place.of_checkpoint(thread, key) for key in keys]
+    if not set(ids).issuperset(stored):
+        return True
+    for place, newest_id in dict(stored).items():
+        writes = yield from _stored_writes(client, place, newest_id)
+        if _positions(writes) - _positions(source.writes(place, newest_id)):
+            return True
+    return False
+
+
+class _ThreadCopier:
+    """Copies the checkpoints of one thread, oldest first."""
+
+    def __init__(self, client: Any, source: SaverTables, is_continued: bool) -> None:
+        self._client = client
+        self._source = source
+        self._is_continued = is_continued
+        self._written: dict[Place, writing.Written] = {}
+
+    def copy(self, place: Place, checkpoint_id: str, counts: Counts) -> Plan[bool]:
+        """Copies a checkpoint and its writes; returns False if the thread may not be written.
+
+        Raises:
+            ValueError: The source is corrupt, exceeds a limit, or differs from its copy.
+        """
+        checkpoint = self._source.checkpoint(place, checkpoint_id)
+        writes = self._source.writes(place, checkpoint_id)
+        is_missing = checkpoint is not None and not (yield from self._is_stored(place, checkpoint))
+        stored = yield from _stored_writes(self._client, place, checkpoint_id)
+        if self._is_continued:
+            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
+            is_complete = not is_missing and _positions(writes) <= _positions(stored)
+            counts.present += is_complete and checkpoint is not None
+            return is_complete
+        if checkpoint is not None and is_missing:
+            yield from self._put(place, checkpoint)
+        if stored != writes:
+            yield from self._put_writes(place, checkpoint_id, writes)
+        if checkpoint is not None:
+            counts.new += is_missing or stored != writes
+            counts.present += not is_missing and stored == writes
+        return True
+
+    def _is_stored(self, place: Place, checkpoint: writing.Checkpoint) -> Plan[bool]:
+        """Whether Statehouse has the checkpoint; ValueError if it has it with other content."""
+        key = place.checkpoint(checkpoint.content["id"])
+        record = yield self._client.get_state(place.thread, key)
+        if not record.exists:
+            return False
+        rows = yield self._client.scan_prefix(place.thread, place.channels, at=record.commit_ts)
+        channels = read_channels(_CODEC, place, record, rows)
+        values = {name: value for name, (_, value) in channels.items()}
+        is_equal = record.value | {"values": {}} == checkpoint.record(_CODEC, {})
+        if not is_equal or values != checkpoint.content["channel_values"]:
+            raise ValueError(
+                "Statehouse has it with different bytes; to replace it, delete the thread there"
+                " and import again"
             )
-        )
+        return True
+
+    def _put(self, place: Place, checkpoint: writing.Checkpoint) -> Plan[None]:
+        # `delete_for_runs` finds checkpoints by the run id of their commits.
+        begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
+        while True:
+            written = self._written.pop(place, None)
+            with suppress(ConflictError):
+                _, self._written[place] = yield from writing.put(
+                    self._client, _CODEC, begin, place, written, checkpoint
+                )
+                break
+        if not (yield from self._is_stored(place, checkpoint)):
+            raise ValueError("it was deleted during the import")
+
+    def _put_writes(
+        self, place: Place, checkpoint_id: str, writes: list[StoredWrite]
+    ) -> Plan[None]:
+        for (path, task), group in groupby(writes, key=lambda write: (write.path, write.task)):
+            stem = f"{place.writes(checkpoint_id)}{quoted(task)}/"
+            numbered = [(write.idx, write.channel, write.value) for write in group]
+            yield from writing.put_writes(_CODEC, self._begin, place.thread, stem, numbered, path)
+        if (yield from _stored_writes(self._client, place, checkpoint_id)) != writes:
+            raise ValueError("Statehouse has different pending writes for it")
+
+    def _begin(self, **metadata: Any) -> Any:
+        return self._client.begin_transaction(actor="langgraph", reason="import", **metadata)
 
 
-@contextmanager
-def sqlite_source(file: Path) -> Iterator[Source]:
-    """The threads in a file of `SqliteSaver` or `AsyncSqliteSaver`; it is only read."""
-    from langgraph.checkpoint.sqlite import SqliteSaver
-
-    address = f"{file.resolve().as_uri()}?mode=ro"
-    with closing(sqlite3.connect(address, uri=True, check_same_thread=False)) as connection:
-
-        def query(text: str, *values: str) -> list[Any]:
-            return connection.execute(text.replace("{}", "?"), values).fetchall()
-
-        yield Source(SqliteSaver(connection), query, "writes")
+def _stored_writes(client: Any, place: Place, checkpoint_id: str) -> Plan[list[StoredWrite]]:
+    rows = yield client.scan_prefix(place.thread, place.writes(checkpoint_id))
+    return sorted(stored_writes(unpack_records(place.thread, rows)[0]))
 
 
-@contextmanager
-def postgres_source(url: str) -> Iterator[Source]:
-    """The threads in a database of `PostgresSaver` or `AsyncPostgresSaver`; it is only read."""
-    from langgraph.checkpoint.postgres import PostgresSaver
-    from psycopg.rows import tuple_row
-
-    with PostgresSaver.from_conn_string(url) as saver:
-        saver.conn.execute("SET default_transaction_read_only = on")
-
-        def query(text: str, *values: str) -> list[Any]:
-            with saver.conn.cursor(row_factory=tuple_row) as cursor:
-                return list(cursor.execute(text.replace("{}", "%s"), values))
-
-        yield Source(saver, query, "checkpoint_writes")
-
-
-def copy_thread(
-    source: Source, client: Statehouse, target: StatehouseSaver, thread: str, counts: Counts
-) -> None:
-    """Copies the checkpoints of a thread that are not there yet, and compares each with its source.
-
-    A checkpoint comes after its pending writes, so one that is there lacks none, unless its agent
-    still ran: then it is the last one. A thread that went on in Statehouse stays as it is.
-    """
-    stored = client.list_keys(thread, prefix=CHECKPOINTS)
-    last = {Place.of_checkpoint(thread, key)[0]: key for key in stored}
-    checkpoints = {
-        Place(thread, ns).checkpoint(checkpoint_id): (Place(thread, ns), checkpoint_id)
-        for ns, checkpoint_id in source.checkpoints(thread)
-    }
-    new = checkpoints.keys() - stored
-    if new and last.get(Place(thread, ""), min(new)) not in checkpoints:
-        counts.present += len(checkpoints) - len(new)
-        counts.refused.append(f"thread {thread}: it went on in Statehouse already")
-        return
-    versions: dict[str, Any] = {}
-    for key, (place, checkpoint_id) in checkpoints.items():
-        if key not in new and key != last[place]:
-            counts.present += 1
-            continue
-        config = place.config(checkpoint_id)
-        original = source.saver.get_tuple(config)
-        if key not in new and _is_equal(target.serde, original, target.get_tuple(config)):
-            counts.present += 1
-            continue
-        paths = source.task_paths(place, checkpoint_id)
-        by_task = groupby(original.pending_writes or (), key=lambda write: write[0])
-        for task_id, writes in by_task:
-            pairs = [(channel, value) for _, channel, value in writes]
-            target.put_writes(config, pairs, task_id, paths.get(task_id, ""))
-        if key in new:
-            parent = original.parent_config or {"configurable": {"thread_id": thread}}
-            after = {"configurable": parent["configurable"] | {"checkpoint_ns": place.ns}}
-            now = original.checkpoint["channel_versions"]
-            changed = {name: one for name, one in now.items() if versions.get(name) != one}
-            target.put(after, original.checkpoint, original.metadata, changed)
-            versions = now
-        if _is_equal(target.serde, original, target.get_tuple(config)):
-            counts.new += 1
-        else:
-            counts.refused.append(f"thread {thread}: checkpoint {checkpoint_id} reads differently")
-
-
-def _is_equal(serde: Any, original: Any, copy: Any) -> bool:
-    """Whether a copy has the same content; as it is serialized, as not all values compare."""
-
-    def content(one: Any) -> Any:
-        values = one.checkpoint["channel_values"]
-        parent = one.parent_config or {"configurable": {}}
-        return serde.dumps_typed(
-            [
-                sorted(values.items()),
-                sorted((name, part) for name, part in one.checkpoint.items() if part is not values),
-                sorted(one.metadata.items()),
-                parent["configurable"].get("checkpoint_id"),
-                list(map(tuple, one.pending_writes or ())),
-            ]
-        )
-
-    return bool(content(original) == content(copy))
+def _positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
+    return {(write.task, write.idx) for write in writes}

@@ -1,57 +1,68 @@
-"""Copies sessions from files of the OpenAI Agents SDK's `SQLiteSession`."""
+"""Copies sessions from the tables of the OpenAI Agents SDK's `SQLiteSession` and its relatives."""
 
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse_integrations.batching import batches
 from statehouse_integrations.openai_agents import StatehouseSession
 
 if TYPE_CHECKING:
-    import sqlite3
-
     from statehouse import AsyncStatehouse
     from statehouse_integrations.importing.counts import Counts
+    from statehouse_integrations.importing.database import Database
 
 
-_ITEMS: Final = "SELECT message_data FROM agent_messages WHERE session_id = ?"
 _NOT_ON_MAIN: Final = """
 SELECT message_id FROM message_structure WHERE branch_id != 'main'
 EXCEPT SELECT message_id FROM message_structure WHERE branch_id = 'main'
 """
 
 
-def session_ids(connection: sqlite3.Connection) -> list[str]:
+def session_ids(database: Database, table: str) -> list[str]:
     """The ids of all sessions that hold items."""
-    return [row[0] for row in connection.execute("SELECT DISTINCT session_id FROM agent_messages")]
+    return sorted(row[0] for row in database.query(f"SELECT DISTINCT session_id FROM {table}"))
 
 
-def _branches(connection: sqlite3.Connection, session_id: str) -> list[str]:
+def _branches(database: Database, session_id: str) -> list[str]:
     """What an `AdvancedSQLiteSession` holds beside its main line; some items belong to both."""
-    if not connection.execute("PRAGMA table_info(message_structure)").fetchall():
+    if "message_structure" not in database.tables:
         return []
     query = "SELECT DISTINCT branch_id FROM message_structure WHERE session_id = ? ORDER BY 1"
-    names = [row[0] for row in connection.execute(query, (session_id,))]
+    names = [row[0] for row in database.query(query, session_id)]
     return [f"branch {name}" for name in names if name != "main"]
 
 
+def _items(database: Database, table: str, session_id: str, counts: Counts) -> list[Any]:
+    """The items of a session's main line. Reports branches and corrupt rows, which are left out."""
+    query = f"SELECT id, message_data FROM {table} WHERE session_id = ?"
+    if branches := _branches(database, session_id):
+        query += f" AND id NOT IN ({_NOT_ON_MAIN})"
+        counts.refused.append(f"session {session_id}: not copied: {', '.join(branches)}")
+    items = []
+    for row_id, text in database.query(f"{query} ORDER BY id", session_id):
+        try:
+            item = json.loads(text)
+        except (TypeError, ValueError):
+            item = None
+        if isinstance(item, dict):
+            items.append(item)
+        else:
+            counts.refused.append(
+                f"session {session_id}: not copied: row {row_id} is not a JSON object"
+            )
+    return items
+
+
 async def copy_session(
-    connection: sqlite3.Connection, client: AsyncStatehouse, session_id: str, counts: Counts
+    database: Database, table: str, client: AsyncStatehouse, session_id: str, counts: Counts
 ) -> None:
     """Copies the items of a session that are not there yet, and compares all of them then.
 
     A session that went on in Statehouse stays as it is; so does one with other items.
     """
-    query = _ITEMS
-    if branches := _branches(connection, session_id):
-        query += f" AND id NOT IN ({_NOT_ON_MAIN})"
-        counts.refused.append(f"session {session_id}: not copied: {', '.join(branches)}")
-    items: list[Any] = []
-    for (text,) in connection.execute(f"{query} ORDER BY id", (session_id,)):
-        with suppress(ValueError):  # The SDK leaves out what is damaged, too.
-            items.append(json.loads(text))
+    items = _items(database, table, session_id, counts)
     session = StatehouseSession(session_id, client)
     stored = await session.get_items()
     common = min(len(items), len(stored))

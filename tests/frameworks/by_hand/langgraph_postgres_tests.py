@@ -2,10 +2,18 @@
 
 from importlib.metadata import version
 
+import psycopg
+import pytest
 from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
 
-from tests.frameworks.importing_tests import check_that_threads_go_on, fill
+from tests.frameworks.importing_tests import (
+    FIXTURES,
+    check_fixture_resumes,
+    check_that_threads_go_on,
+    fill,
+    old_app,  # noqa: F401  # a fixture
+)
 from tests.frameworks.langgraph_suite_tests import SUITE, results_of
 
 
@@ -29,3 +37,16 @@ def test_its_threads_go_on_in_statehouse(postgres, statehouse):
         official.setup()
         fill(official)
         check_that_threads_go_on(address, official)
+
+
+@pytest.mark.parametrize("release", ["1.0.1", "2.0.1", "2.0.21", "2.0.21-shallow", "3.0.2"])
+def test_databases_of_earlier_releases_are_imported(postgres, statehouse, request, release):
+    name = "release_" + release.replace(".", "_").replace("-", "_")
+    address = postgres.replace("/postgres?", f"/{name}?")
+    script = (FIXTURES / f"postgres-{release}.sql").read_text()
+    with psycopg.connect(postgres, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    with psycopg.connect(address) as connection:
+        connection.execute(script)
+    app = request.getfixturevalue("old_app")
+    check_fixture_resumes(address, app, has_store="store_migrations" in script)

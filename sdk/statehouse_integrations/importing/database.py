@@ -1,0 +1,89 @@
+"""Reads a consistent snapshot of a SQLite or PostgreSQL database, and never writes to it."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+_SQLITE_COLUMNS: Final = """
+SELECT t.name, c.name FROM sqlite_master t, pragma_table_info(t.name) c
+WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite_%' AND t.sql NOT LIKE 'CREATE VIRTUAL%'
+"""
+# Unlike information_schema, this includes tables that the user may not read: reading them fails.
+_POSTGRES_COLUMNS: Final = """
+SELECT t.oid::regclass::text, a.attname
+FROM pg_class t
+JOIN pg_namespace n ON n.oid = t.relnamespace
+JOIN pg_attribute a ON a.attrelid = t.oid
+WHERE t.relkind IN ('r', 'p') AND NOT t.relispartition AND a.attnum > 0 AND NOT a.attisdropped
+AND n.nspname !~ '^pg_' AND n.nspname != 'information_schema'
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Database:
+    """An open read-only transaction.
+
+    Attributes:
+        connection: A connection of `sqlite3` or `psycopg`.
+        tables: The columns of each table. A table outside PostgreSQL's search path has its schema
+            in its name.
+    """
+
+    connection: Any
+    tables: dict[str, set[str]]
+
+    def query(self, text: str, *parameters: Any) -> Iterator[Any]:
+        """The rows of a query whose parameters are written as ``?``."""
+        if not isinstance(self.connection, sqlite3.Connection):
+            text = text.replace("?", "%s")
+        rows: Iterator[Any] = iter(self.connection.execute(text, parameters))
+        return rows
+
+    def column(self, table: str, name: str, default: str) -> str:
+        """SQL for a column that earlier releases lack: its name, or else the default."""
+        return name if name in self.tables[table] else default
+
+    def count(self, table: str) -> int:
+        """The number of rows in a table; 0 if it does not exist."""
+        if table not in self.tables:
+            return 0
+        return int(next(self.query(f"SELECT count(*) FROM {table}"))[0])
+
+
+@contextmanager
+def open_sqlite(file: Path) -> Iterator[Database]:
+    """Opens a SQLite file."""
+    file = file.resolve()
+    address = f"{file.as_uri()}?mode=ro"
+    # Reading in WAL mode creates files in the directory. Without a log there is no writer.
+    has_log = any(file.with_name(file.name + end).exists() for end in ("-wal", "-journal"))
+    if not has_log and not os.access(file.parent, os.W_OK):
+        address += "&immutable=1"
+    with closing(sqlite3.connect(address, uri=True)) as connection:
+        connection.execute("BEGIN")
+        yield _described(connection, _SQLITE_COLUMNS)
+
+
+@contextmanager
+def open_postgres(url: str) -> Iterator[Database]:
+    """Connects to a PostgreSQL database."""
+    import psycopg
+
+    with closing(psycopg.connect(url)) as connection:
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        yield _described(connection, _POSTGRES_COLUMNS)
+
+
+def _described(connection: Any, columns_query: str) -> Database:
+    tables: dict[str, set[str]] = {}
+    for table, column in connection.execute(columns_query):
+        tables.setdefault(table, set()).add(column)
+    return Database(connection, tables)
