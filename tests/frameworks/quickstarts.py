@@ -166,7 +166,13 @@ async def anthropic():
         )
 
     with Statehouse() as client:
-        if not client.get_state("memory", "/memories/water.md").exists:
+
+        def files():
+            return {
+                row.value["path"]: row.value["text"] for row in client.scan_prefix("memory", "")
+            }
+
+        if "/memories/water.md" not in files():
             http = httpx2.Client(transport=httpx2.MockTransport(model))
             Anthropic(api_key="none", http_client=http).beta.messages.tool_runner(
                 model="scripted",
@@ -174,7 +180,7 @@ async def anthropic():
                 messages=[{"role": "user", "content": "Remember where water is."}],
                 tools=[StatehouseMemoryTool(client)],
             ).until_done()
-        return [client.get_state("memory", key).value for key in client.list_keys("memory")]
+        return list(files().values())
 
 
 async def claude():
