@@ -31,12 +31,13 @@ from scripts.environment import use_project_environment  # noqa: E402  # the pat
 
 use_project_environment()
 
+from statehouse.testing import ClusterError  # noqa: E402  # needs that environment
+
 from scripts.bench import failover, machine, mixed, page, rounds, tables  # noqa: E402  # as above
 from scripts.bench.failures import BenchFailed  # noqa: E402  # as above
 from scripts.bench.results import Results, System  # noqa: E402  # as above
 from scripts.bench.servers import etcd, postgresql, redis, statehouse  # noqa: E402  # as above
 from scripts.bench.work import CALLERS, EVERYTHING, QUICK, chosen  # noqa: E402  # as above
-from statehouse.testing import ClusterError  # noqa: E402  # needs that environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes the reference pages of docs/ that restate what the code says: limits.md and metrics.md.
 
-Run it after changing statehouse/core/limits.py or statehouse/node/monitoring/metrics.py and commit
+Run it after changing the server's core/limits.py or node/monitoring/metrics.py and commit
 what it writes; CI runs it with --check, which writes nothing and fails when a committed page
 differs.
 """
@@ -13,15 +13,15 @@ import ast
 import sys
 from pathlib import Path
 
-from statehouse.node.monitoring.metrics import METRICS
+from statehouse_server.node.monitoring.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parent.parent
-LIMITS = ROOT / "statehouse" / "core" / "limits.py"
+LIMITS = ROOT / "statehouse" / "statehouse_server" / "core" / "limits.py"
 
 HEADER = """\
 # Limits
 
-Every limit of Statehouse, made from `statehouse/core/limits.py` by `scripts/generate_docs.py`; edit
+Every limit of Statehouse, made from `core/limits.py` by `scripts/generate_docs.py`; edit
 that file, not this page. A request that exceeds one is refused whole, with an error that names the
 limit, its value and what was sent; nothing of it is stored. The limits of streamed answers and of
 log entries refuse nothing: they say where the next message or entry starts.
@@ -89,7 +89,7 @@ a token or a certificate](operations.md#what-to-watch). No label holds a namespa
 or a run. Counters and histograms begin anew when a node starts. [What to
 watch](operations.md#what-to-watch) has the alert rules and the dashboard.
 
-This page is made from `statehouse/node/monitoring/metrics.py` by `scripts/generate_docs.py`: edit
+This page is made from `node/monitoring/metrics.py` by `scripts/generate_docs.py`: edit
 that file.
 
 | metric | kind | labels | meaning |

@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent / "proto"
+OUTPUT = ROOT.parent / "sdk"
 
 
 def generate(into: Path) -> list[Path]:
@@ -51,15 +52,15 @@ def main() -> int:
         drifted = [
             (path, (Path(scratch) / path).read_bytes())
             for path in generate(Path(scratch))
-            if not (ROOT / path).exists()
-            or (ROOT / path).read_bytes() != (Path(scratch) / path).read_bytes()
+            if not (OUTPUT / path).exists()
+            or (OUTPUT / path).read_bytes() != (Path(scratch) / path).read_bytes()
         ]
     for path, content in drifted:
         if check:
-            print(f"proto/{path} is not what its .proto file gives: run scripts/generate_proto.py")
+            print(f"sdk/{path} is not what its .proto file gives: run scripts/generate_proto.py")
         else:
-            (ROOT / path).write_bytes(content)
-            print(f"wrote proto/{path}")
+            (OUTPUT / path).write_bytes(content)
+            print(f"wrote sdk/{path}")
     return 1 if check and drifted else 0
 
 

@@ -33,6 +33,8 @@ from scripts.environment import use_project_environment  # noqa: E402  # the pat
 
 use_project_environment()
 
+from statehouse.testing import LocalCluster  # noqa: E402  # needs that environment
+
 from scripts.growth import (  # noqa: E402  # as above
     beside,
     bounds,
@@ -43,7 +45,6 @@ from scripts.growth import (  # noqa: E402  # as above
     trimming,
 )
 from scripts.growth.writing import VALUE_BYTES  # noqa: E402  # as above
-from statehouse.testing import LocalCluster  # noqa: E402  # needs that environment
 
 _BACKED_UP_VALUE_BYTES = 4000
 """Large values make a gigabyte quickly; a backup copies files, whatever is in them."""

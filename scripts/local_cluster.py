@@ -29,9 +29,8 @@ from scripts.environment import use_project_environment  # noqa: E402  # the pat
 
 use_project_environment()
 
-from statehouse_sdk.testing.local_cluster import LAYOUT  # noqa: E402  # needs that environment
-
 from statehouse.testing import ClusterError, LocalCluster  # noqa: E402  # as above
+from statehouse.testing.local_cluster import LAYOUT  # noqa: E402  # needs that environment
 
 DEFAULT_BASE_PORT = 50051
 DEFAULT_DATA = Path("local-cluster")

@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), *(str(ROOT / name) for name in ("cluster", "proto", "sdk"))]
+sys.path[:0] = [str(ROOT), *(str(ROOT / name) for name in ("cluster", "statehouse", "sdk"))]
 
 from tests.simulation.known_seeds import seed_of  # noqa: E402  # the path is set above
 from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402  # as above

@@ -12,8 +12,8 @@ import os
 from typing import TYPE_CHECKING, Protocol
 
 import pytest
-
 from statehouse.testing import LocalCluster
+
 from tests.helpers.seeds import configure_hypothesis
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from typing import Any, TypedDict
 from langchain_core.runnables import RunnableConfig
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
-from statehouse_integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Statehouse, Transaction
 

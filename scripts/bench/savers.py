@@ -27,11 +27,11 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from psycopg.rows import dict_row
 from psycopg_pool import AsyncConnectionPool
-from statehouse_integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.testing import LocalCluster
 
 from scripts.bench.servers import postgresql
 from statehouse import Statehouse
-from statehouse.testing import LocalCluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -93,7 +93,7 @@ def back_up(cluster: LocalCluster, file: Path, callers: int) -> BackUp:
     alone = load(cluster, callers, 5.0).commits_a_second
     url = cluster.node(_leader(cluster)).client_address
     began = time.monotonic()
-    command = [sys.executable, "-m", "statehouse_sdk.cli", "--url", url, "backup", str(file)]
+    command = [sys.executable, "-m", "statehouse.cli", "--url", url, "backup", str(file)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     loads = []
     while process.poll() is None:

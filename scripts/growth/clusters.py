@@ -8,12 +8,13 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from statehouse.testing import LocalCluster
+
 from scripts.growth.growing import grow
 from scripts.growth.processes import tree_bytes
 from scripts.growth.starting import start
 from scripts.growth.writing import VALUE_BYTES
 from statehouse import Statehouse
-from statehouse.testing import LocalCluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,16 +12,16 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.model import Committed
+from statehouse_server.storage.state_store import StateStore
 
 from scripts.growth.writing import AGENTS, NAMESPACE, Writer, agent_name
-from statehouse.core.model import Committed
-from statehouse.storage.state_store import StateStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from statehouse.storage.views import StateView
+    from statehouse_server.storage.views import StateView
 
 _ROUNDS = 7
 _READS_A_ROUND = 1000

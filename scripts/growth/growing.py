@@ -13,19 +13,18 @@ from typing import TYPE_CHECKING, Any
 
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.settings import Bounds, ClusterSettings
+from statehouse_server.node.disk import NodeFiles
 
 from scripts.growth import writing
-from statehouse.node.disk import NodeFiles
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
+    from statehouse.testing import Node
     from statehouse_cluster.disk.journal import Journal
     from statehouse_cluster.interfaces import Outcome
-
-    from statehouse.testing import Node
 
 _PROPOSED_AHEAD = 8
 _WAIT_S = 60.0

@@ -12,8 +12,9 @@ from scripts.growth.writing import Writer, agent_name
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
-    from statehouse import Statehouse
     from statehouse.testing import LocalCluster
+
+    from statehouse import Statehouse
 
 _AGENT = agent_name(0)
 _WAIT_S = 600.0

@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from itertools import accumulate
 
-from statehouse.core import codec, validation
-from statehouse.core.model import Kind, Operation, Submission, Transaction
+from statehouse_server.core import codec, validation
+from statehouse_server.core.model import Kind, Operation, Submission, Transaction
 
 NAMESPACE = "default"
 AGENTS = 3000

@@ -7,9 +7,6 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-import pytest
-import statehouse_sdk
-
 import statehouse
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,21 +25,6 @@ def test_every_public_name_is_there():
         assert getattr(statehouse, name) is not None
 
 
-@pytest.mark.parametrize("facade", ["__init__", "testing"])
-def test_the_facade_holds_nothing_but_imports_of_the_sdk(facade):
-    statements = ast.parse((ROOT / "statehouse" / f"{facade}.py").read_text()).body[1:]
-    for node in statements:
-        match node:
-            case ast.If(test=ast.Name(id="TYPE_CHECKING")):
-                statements += node.body + node.orelse
-            case ast.ImportFrom(module=str(module)):
-                assert module.split(".")[0] in ("statehouse_sdk", "__future__", "typing")
-            case ast.Assign(targets=[ast.Name(id="__all__" | "__version__")]):
-                pass
-            case _:
-                raise AssertionError(f"line {node.lineno} does more than re-export the SDK")
-
-
 def test_every_public_name_is_in_the_sdk_guide():
     guide = "".join(page.read_text("utf-8") for page in (ROOT / "docs" / "sdk").glob("*.md"))
     missing = [name for name in statehouse.__all__ if not re.search(rf"\b{name}\b", guide)]
@@ -50,15 +32,15 @@ def test_every_public_name_is_in_the_sdk_guide():
 
 
 def test_a_name_is_what_type_checkers_take_it_for():
-    tree = ast.parse(Path(statehouse_sdk.__file__).read_text())
+    tree = ast.parse(Path(statehouse.__file__).read_text())
     for_checkers = next(node for node in tree.body if isinstance(node, ast.If))
     names = {}
     for node in for_checkers.body:
         module = vars(import_module(node.module))
         chosen = [alias.name for alias in node.names]
         names |= module if chosen == ["*"] else {name: module[name] for name in chosen}
-    for name in statehouse_sdk.__all__:
-        assert getattr(statehouse_sdk, name) is names[name]
+    for name in statehouse.__all__:
+        assert getattr(statehouse, name) is names[name]
 
 
 def test_completion_offers_every_public_name():
@@ -73,17 +55,17 @@ def loaded(code, *modules):
 
 
 def test_a_client_loads_nothing_of_the_node_and_no_command_line():
-    node = ("rocksdict", "pysyncobj", "statehouse.core", "statehouse_cluster")
-    command_line = ("click", "rich", "statehouse_sdk.cli")
+    node = ("rocksdict", "pysyncobj", "statehouse_server.core", "statehouse_cluster")
+    command_line = ("click", "rich", "statehouse.cli")
     assert loaded("from statehouse import Statehouse", *node, *command_line) == []
 
 
 def test_who_runs_pytest_without_the_fixture_loads_no_client():
-    plugin = "statehouse_sdk.testing.plugin"
-    assert loaded(f"import {plugin}", "grpc", "google", "statehouse_sdk.errors", plugin) == [plugin]
+    plugin = "statehouse.testing.plugin"
+    assert loaded(f"import {plugin}", "grpc", "google", "statehouse.errors", plugin) == [plugin]
 
 
 def test_a_node_and_a_page_of_help_load_no_client():
-    client = ("statehouse_sdk.client", "statehouse_sdk.models", "statehouse_sdk.session")
-    assert loaded("import statehouse.daemon", *client) == []
-    assert loaded("import statehouse_sdk.cli.main", *client, "grpc") == []
+    client = ("statehouse._async", "statehouse._sync", "statehouse.models", "statehouse._session")
+    assert loaded("import statehouse_server.daemon", *client) == []
+    assert loaded("import statehouse.cli.main", *client, "grpc") == []

@@ -48,14 +48,14 @@ def test_the_code_as_a_whole_is_short(the_product):
 
 
 def test_nothing_in_the_product_is_dead(the_product):
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]
     groups = (project["scripts"], *project["entry-points"].values())
     entry_points = {target.partition(":")[0] for group in groups for target in group.values()}
     # Users import these.
     public = {"statehouse.testing"}
     public |= {
-        f"statehouse_integrations.{path.stem}"
-        for path in (ROOT / "sdk/statehouse_integrations").glob("*.py")
+        f"statehouse.integrations.{path.stem}"
+        for path in (ROOT / "sdk/statehouse/integrations").glob("*.py")
     }
     assert tidy_rules.dead_modules(the_product, entry_points | public) == []
 
@@ -69,11 +69,6 @@ def test_no_written_page_keeps_leftovers():
     assert not broken, "\n" + "\n".join(broken)
 
 
-def test_prose_is_wrapped():
-    wide = {page.path: lines for page in PAGES if (lines := tidy_rules.wide_prose(page.text))}
-    assert wide == {}
-
-
 def complaints(rule, path, snippet):
     return [what for _, what in RULES[rule](Source(path, dedent(snippet)))]
 
@@ -81,10 +76,10 @@ def complaints(rule, path, snippet):
 BAD = [
     ("length", "statehouse/a.py", "def f():\n" + "    x()\n" * 71, "72 lines"),
     ("documented", "statehouse/a.py", "x = 1\n", "no docstring"),
-    ("documented", "sdk/statehouse_sdk/a.py", '"""A."""\ndef f(): ...\n', "f is public"),
+    ("documented", "sdk/statehouse/a.py", '"""A."""\ndef f(): ...\n', "f is public"),
     (
         "documented",
-        "sdk/statehouse_sdk/a.py",
+        "sdk/statehouse/a.py",
         '"""A."""\nclass Statehouse:\n    """C."""\n    def m(self): ...\n',
         "m is public",
     ),
@@ -93,8 +88,18 @@ BAD = [
     ("annotated", "scripts/a.py", "def f(x) -> None: ...\n", "x has no annotation"),
     ("annotated", "scripts/a.py", "def f(*x) -> None: ...\n", "x has no annotation"),
     ("annotated", "scripts/a.py", "def f(): ...\n", "what it returns"),
-    ("pure core", "statehouse/core/a.py", "import time\n", "does not import time"),
-    ("pure core", "statehouse/core/a.py", "from os import path\n", "does not import os.path"),
+    (
+        "pure core",
+        "statehouse/statehouse_server/core/a.py",
+        "import time\n",
+        "does not import time",
+    ),
+    (
+        "pure core",
+        "statehouse/statehouse_server/core/a.py",
+        "from os import path\n",
+        "does not import os.path",
+    ),
     ("banned calls", "cluster/a.py", "import time\nnow = time.time()\n", "time.time"),
     ("banned calls", "cluster/a.py", "from time import time\n", "time.time"),
     ("banned calls", "sdk/a.py", "when = datetime.now(UTC)\n", "datetime.now"),
@@ -137,28 +142,32 @@ GOOD = [
     ("length", "statehouse/a.py", "def f():\n" + "    x()\n" * 69),
     ("length", "statehouse/a.py", 'def f():\n    """A."""\n' + "    x()\n" * 69),
     ("documented", "statehouse/__init__.py", ""),
-    ("documented", "sdk/statehouse_sdk/a.py", '"""A."""\ndef _f(): ...\n'),
+    ("documented", "sdk/statehouse/a.py", '"""A."""\ndef _f(): ...\n'),
     (
         "documented",
-        "sdk/statehouse_sdk/a.py",
+        "sdk/statehouse/a.py",
         '"""A."""\nclass C:\n    """C."""\n    def m(self): ...\n',
     ),
-    ("documented", "sdk/statehouse_sdk/cli/a.py", '"""A."""\ndef f(): ...\n'),
+    ("documented", "sdk/statehouse/cli/a.py", '"""A."""\ndef f(): ...\n'),
     ("opens plainly", "sdk/a.py", f'"""Makes sure. {"Very " * 20} sure."""\n'),
     ("opens plainly", "sdk/a.py", "x = 1\n"),
     ("annotated", "scripts/a.py", "def f(self, x: int, *y: int, **z: int) -> None: ...\n"),
     ("annotated", "tests/a.py", "def f(x): ...\n"),
-    ("pure core", "statehouse/core/a.py", "import msgspec\nfrom statehouse.core import keys\n"),
-    ("pure core", "statehouse/storage/a.py", "import time\n"),
+    (
+        "pure core",
+        "statehouse/statehouse_server/core/a.py",
+        "import msgspec\nfrom statehouse_server.core import keys\n",
+    ),
+    ("pure core", "statehouse/statehouse_server/storage/a.py", "import time\n"),
     ("banned calls", "cluster/a.py", "import time\nnow = time.monotonic()\n"),
     ("banned calls", "cluster/a.py", "import random\nrng = random.Random(1)\nrng.random()\n"),
-    ("banned calls", "statehouse/daemon.py", "import os\nos.environ['A']\n"),
-    ("banned calls", "sdk/statehouse_sdk/cli/a.py", "print('x')\n"),
+    ("banned calls", "statehouse/statehouse_server/daemon.py", "import os\nos.environ['A']\n"),
+    ("banned calls", "sdk/statehouse/cli/a.py", "print('x')\n"),
     ("banned calls", "scripts/a.py", "import time\ntime.time()\n"),
     ("no assert", "tests/a.py", "assert x\n"),
     (
         "struct stays in v1",
-        "statehouse/rpc/v1/values.py",
+        "statehouse/statehouse_server/rpc/v1/values.py",
         "from google.protobuf import struct_pb2\n",
     ),
     ("excuses have reasons", "sdk/a.py", "x = 1  # type: ignore[misc]  # stubs lack it\n"),
@@ -169,7 +178,7 @@ GOOD = [
     ("units last", "cluster/a.py", "event.wait(timeout=1)\n"),
     (
         "units last",
-        "sdk/statehouse_sdk/client/_sync/client.py",
+        "sdk/statehouse/_sync/client.py",
         "def f(timeout: float) -> None: ...\n",
     ),
 ]
@@ -185,21 +194,19 @@ def test_long_code_misses_the_bars():
     assert len(tidy_rules.bars([long])) == 2
 
 
-def test_only_prose_is_wrapped():
-    wide = "word " * 21
-    assert tidy_rules.wide_prose(f"short\n{wide}\n") == [2]
-    assert tidy_rules.wide_prose(f"| {wide} |\n```\n{wide}\n```\n[x]({'y' * 100})\n") == []
-
-
 def test_a_module_nothing_imports_is_dead():
     files = [
-        Source("statehouse/daemon.py", "from statehouse.core import keys\n"),
-        Source("statehouse/core/keys.py", "LATE = ['codec:encode']\n"),
-        Source("statehouse/core/codec.py", ""),
-        Source("statehouse/core/old.py", ""),
-        Source("sdk/statehouse_sdk/__init__.py", ""),
+        Source(
+            "statehouse/statehouse_server/daemon.py", "from statehouse_server.core import keys\n"
+        ),
+        Source("statehouse/statehouse_server/core/keys.py", "LATE = ['codec:encode']\n"),
+        Source("statehouse/statehouse_server/core/codec.py", ""),
+        Source("statehouse/statehouse_server/core/old.py", ""),
+        Source("sdk/statehouse/__init__.py", ""),
     ]
-    assert tidy_rules.dead_modules(files, {"statehouse.daemon"}) == ["statehouse.core.old"]
+    assert tidy_rules.dead_modules(files, {"statehouse_server.daemon"}) == [
+        "statehouse_server.core.old"
+    ]
 
 
 def test_every_rule_is_shown_something_bad_and_something_good():

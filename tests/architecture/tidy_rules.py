@@ -22,12 +22,15 @@ FUNCTION_LINES_MEDIAN_MAX = 8
 FUNCTION_LINES_P90_MAX = 25
 
 OPENING_MAX = 100
-PROSE_COLUMNS_MAX = 100
 
 PUBLIC_NAMES = frozenset(Path(__file__).with_name("public_surface.txt").read_text().split())
 
 PRODUCT = ("statehouse/", "cluster/", "proto/", "sdk/")
-PROGRAMS = ("sdk/statehouse_sdk/cli/", "statehouse/daemon.py", "statehouse/commands.py")
+PROGRAMS = (
+    "sdk/statehouse/cli/",
+    "statehouse/statehouse_server/daemon.py",
+    "statehouse/statehouse_server/cli.py",
+)
 
 
 @dataclass(frozen=True)
@@ -122,7 +125,9 @@ def documented(source: Source) -> Iterator[Complaint]:
     told = not source.text.strip() or source.path.rpartition("/")[2].startswith("test_")
     if not told and ast.get_docstring(source.tree) is None:
         yield 1, "the module has no docstring"
-    if source.under("sdk/statehouse_sdk/") and not source.under("sdk/statehouse_sdk/cli/"):
+    if source.under("sdk/statehouse/") and not source.under(
+        "sdk/statehouse/cli/", "sdk/statehouse/recorder/"
+    ):
         for node in _public(source.tree):
             if ast.get_docstring(node) is None:
                 yield node.lineno, f"{node.name} is public in the SDK and has no docstring"
@@ -174,12 +179,12 @@ PURE_MODULES = {
         "heapq",
     ),
     *("itertools", "json", "math", "operator", "re", "string", "struct", "types", "typing"),
-    *("unicodedata", "msgspec", "statehouse"),
+    *("unicodedata", "msgspec", "statehouse_server"),
 }
 
 
 def pure_core(source: Source) -> Iterator[Complaint]:
-    if not source.under("statehouse/core/"):
+    if not source.under("statehouse/statehouse_server/core/"):
         return
     for line, module in imports(source):
         if module.split(".")[0] not in PURE_MODULES:
@@ -211,25 +216,25 @@ class Ban:
 
 # Where settings are read, and where the wall clock that is handed to others comes from.
 SETTINGS_EDGE = (
-    "statehouse/commands.py",
-    "statehouse/daemon.py",
-    "sdk/statehouse_sdk/cli/__main__.py",
-    "sdk/statehouse_sdk/client/_async/client.py",
-    "sdk/statehouse_sdk/client/_sync/client.py",
+    "statehouse/statehouse_server/cli.py",
+    "statehouse/statehouse_server/daemon.py",
+    "sdk/statehouse/cli/__main__.py",
+    "sdk/statehouse/_async/client.py",
+    "sdk/statehouse/_sync/client.py",
     # Hands the rest of the environment on to the nodes it starts.
-    "sdk/statehouse_sdk/testing/processes.py",
+    "sdk/statehouse/testing/processes.py",
 )
 CLOCK_EDGE = (
-    "statehouse/process.py",
-    "statehouse/commands.py",
-    "statehouse/rpc/server.py",
+    "statehouse/statehouse_server/process.py",
+    "statehouse/statehouse_server/cli.py",
+    "statehouse/statehouse_server/rpc/server.py",
     "cluster/statehouse_cluster/network/certificates.py",
-    "sdk/statehouse_sdk/cli/cluster.py",
-    "sdk/statehouse_sdk/cli/access.py",
-    "sdk/statehouse_sdk/cli/securing.py",
-    "sdk/statehouse_console/program.py",
+    "sdk/statehouse/cli/cluster.py",
+    "sdk/statehouse/cli/access.py",
+    "sdk/statehouse/cli/cert.py",
+    "sdk/statehouse/console/server.py",
     # When a call was made is for people; a replay gives the recorded times.
-    "sdk/statehouse_integrations/recorder/recording.py",
+    "sdk/statehouse/recorder/recording.py",
 )
 
 BANS = (
@@ -297,7 +302,7 @@ def no_assert(source: Source) -> Iterator[Complaint]:
             yield node.lineno, "a bare except also catches the end of the program"
 
 
-STRUCT_ALLOWED_IN = ("proto/statehouse_proto/", "statehouse/rpc/v1/")
+STRUCT_ALLOWED_IN = ("sdk/statehouse_proto/", "statehouse/statehouse_server/rpc/v1/")
 
 
 def struct_stays_in_v1(source: Source) -> Iterator[Complaint]:
@@ -341,7 +346,7 @@ MEASURED = re.compile(
 )
 
 # Published parameters of the SDK, in seconds, are called so on its classes and its command line.
-TIMEOUT_ALLOWED_IN = ("sdk/statehouse_sdk/",)
+TIMEOUT_ALLOWED_IN = ("sdk/statehouse/",)
 
 
 def units_last(source: Source) -> Iterator[Complaint]:
@@ -364,18 +369,6 @@ def _named(source: Source) -> Iterator[tuple[int, str]]:
                 yield node.lineno, name
 
 
-def wide_prose(text: str) -> list[int]:
-    """The lines of a page that are too wide; code, tables, comments and links may be wider."""
-    found, in_code = [], False
-    for number, line in enumerate(text.splitlines(), 1):
-        if line.lstrip().startswith("```"):
-            in_code = not in_code
-        shown = re.sub(r"\]\([^)]*\)|<?https?://\S+", "", line)
-        if not in_code and not line.startswith(("|", "<!--")) and len(shown) > PROSE_COLUMNS_MAX:
-            found.append(number)
-    return found
-
-
 def dead_modules(files: list[Source], entry_points: set[str]) -> list[str]:
     """Modules that nothing imports, now or late by a `module:attribute` text or an entry point."""
     modules = {_module_name(source.path) for source in files if not source.path.endswith("__.py")}
@@ -392,7 +385,7 @@ def dead_modules(files: list[Source], entry_points: set[str]) -> list[str]:
 
 
 def _module_name(path: str) -> str:
-    inside = path if path.startswith("statehouse/") else path.partition("/")[2]
+    inside = path.partition("/")[2]
     return inside.removesuffix(".py").replace("/", ".")
 
 

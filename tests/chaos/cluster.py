@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from statehouse_sdk.testing.processes import listens
+from statehouse.testing.processes import listens
 
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, entering
@@ -27,7 +27,7 @@ from tests.chaos.sandbox import command
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from statehouse_sdk.models.cluster import NodeStatus
+    from statehouse.models.cluster import NodeStatus
 
 ASK_TIMEOUT_S = 2.0
 SMALL_DISK = "400m"
@@ -290,7 +290,7 @@ def _command_line(node: Node, founders: range) -> list[str]:
     # Small disks, too, must take writes.
     listen += ["--disk-reserve-mib", "64"]
     place = ["--name", node.name, "--data", str(node.data)]
-    return [sys.executable, "-m", "statehouse.daemon", *place, *listen, *formation]
+    return [sys.executable, "-m", "statehouse_server.daemon", *place, *listen, *formation]
 
 
 def _environment(node: Node, mutant: str) -> dict[str, str]:

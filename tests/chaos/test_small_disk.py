@@ -22,8 +22,8 @@ pytestmark = pytest.mark.slow
 IMPATIENT_DAEMON = [
     sys.executable,
     "-c",
-    "from statehouse.core import limits; limits.RECEIPT_WINDOW_US = 10**6;"
-    "from statehouse.daemon import main; main()",
+    "from statehouse_server.core import limits; limits.RECEIPT_WINDOW_US = 10**6;"
+    "from statehouse_server.daemon import main; main()",
 ]
 
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
+from statehouse_server.storage.table_rows import StoreFailed
+
 from statehouse import Statehouse
-from statehouse.storage.table_rows import StoreFailed
 from tests.chaos.client import event_of
 from tests.checkers import check, history
 from tests.helpers.chain import verify_chain

@@ -17,8 +17,9 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+
 from statehouse import Statehouse
-from statehouse.core.levels import FEATURE_LEVEL
 from tests.compat import level_5_data as engine
 from tests.frameworks.level_5_data import INTEGRATIONS
 from tests.helpers.shifted_node import ShiftedNode

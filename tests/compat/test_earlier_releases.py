@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from statehouse_sdk.testing.processes import FREE_PORTS, PEER_PORT_OFFSET
+from statehouse.testing.processes import FREE_PORTS, PEER_PORT_OFFSET
 
 from statehouse import Statehouse
 from tests.helpers.lone_daemon import DAEMON, running

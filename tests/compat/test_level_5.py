@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from statehouse import EffectFailedError, EffectUnknownError, Statehouse, check_events
-from statehouse.core.levels import FEATURE_LEVEL
 from tests.compat.level_5_data import answers, expected, unpack
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually

@@ -17,14 +17,13 @@ from pathlib import Path
 import msgspec
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
-
-from statehouse.core import codec
-from statehouse.core.keys import META_STATE, Table
-from statehouse.core.model import Committed, Refused
-from statehouse.storage.database import Database
-from statehouse.storage.files import migration
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreRefused
+from statehouse_server.core import codec
+from statehouse_server.core.keys import META_STATE, Table
+from statehouse_server.core.model import Committed, Refused
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files import migration
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreRefused
 
 MEMBERS = Path(__file__).resolve().parents[1] / "data" / "0.1.0" / "members.tar.xz"
 

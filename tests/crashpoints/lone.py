@@ -13,7 +13,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from statehouse_sdk.testing.processes import free_base_port, listens
+from statehouse.testing.processes import free_base_port, listens
 
 from statehouse import Statehouse, StatehouseError
 from tests.crashpoints.points import Found, Point, counted, counting, killing
@@ -82,7 +82,7 @@ class Lone:
         place = ["--data", str(self._data), "--listen", self._address]
         with (self._folder / "log").open("ab") as log:
             return subprocess.Popen(
-                [*before, sys.executable, "-m", "statehouse.daemon", *place],
+                [*before, sys.executable, "-m", "statehouse_server.daemon", *place],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from statehouse.testing import LocalCluster
+
 from tests.crashpoints.points import Found, Point, killing
 from tests.crashpoints.script import Script, judge_disk
 from tests.helpers.waiting import eventually

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from contextlib import suppress
 
+from statehouse._session.session import METHODS, Session
+from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse.config import ClientConfig
 from statehouse_proto.v2 import cluster_pb2 as cluster
-from statehouse_sdk import errors
-from statehouse_sdk.config import ClientConfig
-from statehouse_sdk.session.session import METHODS, Session
-from statehouse_sdk.transport.failure import Certainty, FailedAttempt
+
+from statehouse import errors
 
 ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2")
 

@@ -7,7 +7,7 @@ import re
 import pytest
 from anthropic.lib.tools import ToolError
 from anthropic.lib.tools._beta_builtin_memory_tool import BetaLocalFilesystemMemoryTool
-from statehouse_integrations.anthropic_memory import AsyncStatehouseMemoryTool, StatehouseMemoryTool
+from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool, StatehouseMemoryTool
 
 from statehouse import AsyncStatehouse
 

@@ -8,9 +8,9 @@ from uuid import uuid4
 import pytest
 from claude_agent_sdk import InMemorySessionStore
 from claude_agent_sdk.testing import run_session_store_conformance
-from statehouse_integrations import batching, claude
-from statehouse_integrations.batching import store_large
-from statehouse_integrations.claude import StatehouseSessionStore
+from statehouse.integrations import batching, claude
+from statehouse.integrations.batching import store_large
+from statehouse.integrations.claude import StatehouseSessionStore
 
 from statehouse import AsyncStatehouse, InvalidRequestError
 

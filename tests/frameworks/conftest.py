@@ -8,7 +8,6 @@ from importlib.metadata import version
 from uuid import uuid4
 
 import pytest
-
 from statehouse.testing import LocalCluster
 
 
@@ -38,7 +37,7 @@ def commands(tmp_path, monkeypatch):
     """Lets a shell find `python` and `statehousectl`, as where the frameworks are installed."""
     folder = tmp_path / "commands"
     folder.mkdir()
-    for name, options in (("python", ""), ("statehousectl", "-m statehouse_sdk.cli")):
+    for name, options in (("python", ""), ("statehousectl", "-m statehouse.cli")):
         (folder / name).write_text(f'#!/bin/sh\nexec {sys.executable} {options} "$@"\n')
         (folder / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)

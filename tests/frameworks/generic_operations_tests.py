@@ -13,17 +13,17 @@ from google.adk.events.event import Event
 from google.genai import types
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
-from statehouse_integrations import batching
-from statehouse_integrations.anthropic_memory import AsyncStatehouseMemoryTool
-from statehouse_integrations.claude import StatehouseSessionStore
-from statehouse_integrations.errors import LostValueError
-from statehouse_integrations.google_adk import StatehouseSessionService
-from statehouse_integrations.langchain import StatehouseByteStore
-from statehouse_integrations.mcp_server.graph import Graph
-from statehouse_integrations.mcp_server.memory import Memory
-from statehouse_integrations.openai_agents import StatehouseSession
-from statehouse_integrations.pydantic_ai import StatehouseConversationStore
-from statehouse_sdk.cli.main import cli
+from statehouse.cli.main import cli
+from statehouse.integrations import batching
+from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.errors import LostValueError
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langchain import StatehouseByteStore
+from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, ManagedKeyError
 

@@ -13,7 +13,7 @@ from google.adk.sessions import InMemorySessionService, Session
 from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
-from statehouse_integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.google_adk import StatehouseSessionService
 
 from statehouse import AsyncStatehouse
 

@@ -19,10 +19,10 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
-from statehouse_integrations.importing.database import open_sqlite
-from statehouse_integrations.importing.program import _copy_sessions, main
-from statehouse_integrations.langgraph import StatehouseSaver, StatehouseStore, writing
-from statehouse_integrations.openai_agents import StatehouseSession
+from statehouse.integrations.importers.database import open_sqlite
+from statehouse.integrations.importers.program import _copy_sessions, main
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writing
+from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, UnavailableError
 from tests.frameworks.langgraph_tests import with_deltas

@@ -19,8 +19,8 @@ from langchain_tests.integration_tests import (
     BaseStoreSyncTests,
     SyncCacheTestSuite,
 )
-from statehouse_integrations.key_names import ENTRIES, SECRET
-from statehouse_integrations.langchain import StatehouseByteStore, StatehouseCache
+from statehouse.integrations.key_names import ENTRIES, SECRET
+from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
 
 from statehouse import ManagedKeyError, TooLargeError
 

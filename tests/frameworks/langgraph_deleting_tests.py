@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.base import empty_checkpoint
-from statehouse_integrations.langgraph import (
+from statehouse.integrations.langgraph import (
     LostValueError,
     StatehouseSaver,
     StatehouseStore,

@@ -15,7 +15,7 @@ from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
-from statehouse_integrations.langgraph import LostValueError, StatehouseSaver, reading
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reading
 
 from statehouse import Statehouse, Transaction
 

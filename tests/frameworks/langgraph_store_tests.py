@@ -7,7 +7,7 @@ from uuid import uuid4
 
 from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
 from langgraph.store.memory import InMemoryStore
-from statehouse_integrations.langgraph import StatehouseStore
+from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import Statehouse
 

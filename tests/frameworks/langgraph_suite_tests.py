@@ -5,7 +5,7 @@ from importlib.metadata import version
 
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
-from statehouse_integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver
 
 SUITE = f"langgraph-checkpoint-conformance {version('langgraph-checkpoint-conformance')}"
 TESTS = 81

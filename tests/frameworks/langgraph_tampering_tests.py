@@ -18,11 +18,10 @@ from agmi.adapters.base import MemoryAdapter, Record
 from agmi.adapters.langgraph_sqlite import LangGraphSqliteAdapter
 from agmi.check import run
 from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
-from statehouse_integrations.langgraph import StatehouseSaver
-
-from statehouse import HistoryRewrittenError
-from statehouse.core import codec
-from statehouse.core.keys import (
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.testing import LocalCluster
+from statehouse_server.core import codec
+from statehouse_server.core.keys import (
     PLACE_BYTES,
     Table,
     agent_key,
@@ -32,8 +31,9 @@ from statehouse.core.keys import (
     record_place,
     u64,
 )
-from statehouse.storage.database import Database
-from statehouse.testing import LocalCluster
+from statehouse_server.storage.database import Database
+
+from statehouse import HistoryRewrittenError
 
 SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: edits that were refused"
 EDITS = 9

@@ -20,10 +20,10 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, StateGraph
-from statehouse_integrations.langgraph import LostValueError, StatehouseSaver, deleting, reading
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deleting, reading
+from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, InvalidRequestError, StaleOwnerError, Statehouse
-from statehouse.node import retention
 from tests.helpers.served_node import run, serving
 
 THREAD = {"configurable": {"thread_id": "t"}}

@@ -17,16 +17,16 @@ from pydantic_ai import Agent
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
-from statehouse_integrations.anthropic_memory import AsyncStatehouseMemoryTool
-from statehouse_integrations.claude import StatehouseSessionStore
-from statehouse_integrations.google_adk import StatehouseSessionService
-from statehouse_integrations.langchain import StatehouseByteStore, StatehouseCache
-from statehouse_integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse_integrations.mcp_server.graph import Graph
-from statehouse_integrations.mcp_server.memory import Memory
-from statehouse_integrations.openai_agents import StatehouseSession
-from statehouse_integrations.pydantic_ai import StatehouseConversationStore
-from statehouse_integrations.recorder import Run, fork, record, replay, tool, wrap
+from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.recorder import Run, fork, record, replay, tool, wrap
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks.provider import Provider

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from agents import Agent, RunConfig, Runner, SQLiteSession
 from agents.memory import OpenAIResponsesCompactionSession, Session, SessionSettings
-from statehouse_integrations import openai_agents
-from statehouse_integrations.batching import store_large
-from statehouse_integrations.openai_agents import StatehouseSession
+from statehouse.integrations import openai_agents
+from statehouse.integrations.batching import store_large
+from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse
 from tests.frameworks.quickstarts import OpenAIModel

@@ -14,7 +14,7 @@ from pydantic_ai.conversation_store import (
 )
 from pydantic_ai.exceptions import UserError
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
-from statehouse_integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse
 

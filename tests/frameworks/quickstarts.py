@@ -27,17 +27,17 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelResponse as PydanticResponse
 from pydantic_ai.messages import TextPart
 from pydantic_ai.models.function import FunctionModel
-from statehouse_integrations.anthropic_memory import StatehouseMemoryTool
-from statehouse_integrations.claude import StatehouseSessionStore
-from statehouse_integrations.google_adk import StatehouseSessionService
-from statehouse_integrations.langgraph import StatehouseSaver
-from statehouse_integrations.mcp_server.memory import Memory
-from statehouse_integrations.mcp_server.program import MEMORY, server
-from statehouse_integrations.openai_agents import StatehouseSession
-from statehouse_integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.integrations.mcp_server.program import MEMORY, server
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.testing import LocalCluster
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Statehouse, Transaction
-from statehouse.testing import LocalCluster
 from tests.frameworks.provider import Provider
 from tests.helpers.waiting import eventually
 

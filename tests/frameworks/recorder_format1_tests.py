@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import httpx
 import pytest
-from statehouse_integrations.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
+from statehouse.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
 
 FILE = Path(__file__).with_name("recorder_format1_run.json")
 CALL = {"function": {"name": "log_in", "arguments": '{"password":"example"}'}}

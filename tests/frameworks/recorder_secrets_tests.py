@@ -8,7 +8,7 @@ from uuid import uuid4
 import httpx
 import pydantic
 import pytest
-from statehouse_integrations.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
+from statehouse.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
 
 PASSWORD = "Q~Z"
 

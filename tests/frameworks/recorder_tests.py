@@ -24,8 +24,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, ToolRuntime
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
-from statehouse_integrations.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
-from statehouse_sdk.testing.processes import free_base_port
+from statehouse.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
+from statehouse.testing.processes import free_base_port
 
 from tests.frameworks.provider import LARGE, Provider
 from tests.helpers import markdown

@@ -13,7 +13,7 @@ from pathlib import Path
 import atheris
 
 with atheris.instrument_imports(
-    include=["statehouse", "statehouse_cluster", "statehouse_sdk"], enable_loader_override=False
+    include=["statehouse", "statehouse_cluster", "statehouse_server"], enable_loader_override=False
 ):
     from tests.fuzz.targets import TARGETS, seeds
 

@@ -20,13 +20,13 @@ from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration
 from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.config import ConfigError, load
+from statehouse_server.core import codec, model, validation
+from statehouse_server.core.codec import CodecError
+from statehouse_server.core.errors import Failure
+from statehouse_server.rpc.v1 import values
+from statehouse_server.rpc.wire import commits
 
-from statehouse.config import ConfigError, load
-from statehouse.core import codec, model, validation
-from statehouse.core.codec import CodecError
-from statehouse.core.errors import Failure
-from statehouse.rpc.v1 import values
-from statehouse.rpc.wire import commits
 from tests.simulation.files import SimulatedFiles
 
 if TYPE_CHECKING:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "3"))

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from statehouse._backup_format import Manifest, Writer
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.settings import ClusterSettings
-from statehouse_proto.backup_file import Manifest, Writer
-
-from statehouse.core.codec import STORE_FORMAT
-from statehouse.node.copying import copy_state
+from statehouse_server.core.codec import STORE_FORMAT
+from statehouse_server.node.checkpoint import copy_state
 
 
 async def _parts(store, folder):

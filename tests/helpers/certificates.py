@@ -7,13 +7,14 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.network.certificates import NodeCertificates
-from statehouse_proto import certificates
+
+from statehouse import _x509 as certificates
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from statehouse_proto.certificates import KeyPair
+    from statehouse._x509 import KeyPair
 
 LOCAL = ("localhost", "127.0.0.1")
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from statehouse.core.errors import Failure
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreFailed
+from statehouse_server.core.errors import Failure
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreFailed
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from statehouse.core.errors import Reason
-    from statehouse.core.model import Record
-    from statehouse.storage.views import StateView
+    from statehouse_server.core.errors import Reason
+    from statehouse_server.core.model import Record
+    from statehouse_server.storage.views import StateView
 
 
 def check_chain(view: StateView) -> None:

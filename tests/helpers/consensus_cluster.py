@@ -7,11 +7,11 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from statehouse.testing.processes import free_base_port
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import LEVEL_MIN, NotLeader, Outcome, OutcomeUnknown, Position
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
-from statehouse_sdk.testing.processes import free_base_port
 
 from tests.helpers.waiting import eventually
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 @contextmanager
 def running_console(endpoints: str, *, credentials: str = "") -> Iterator[str]:
     """Yields the address that the console printed, with its token."""
-    command = [sys.executable, "-m", "statehouse_sdk.cli", "--url", endpoints]
+    command = [sys.executable, "-m", "statehouse.cli", "--url", endpoints]
     command += ["--credentials", credentials] if credentials else []
     command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:

@@ -8,24 +8,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
-
-from statehouse.core import levels
+from statehouse_server.core import feature_levels
 
 if TYPE_CHECKING:
-    from statehouse.core.codec import Group
-    from statehouse.core.model import Operation
+    from statehouse_server.core.codec import Group
+    from statehouse_server.core.model import Operation
 
-LEVEL = levels.FEATURE_LEVEL + 1
+LEVEL = feature_levels.FEATURE_LEVEL + 1
 TWICE = 6
 
 
 def _learn() -> None:
     """Changes the engine before anything else has looked at it."""
-    levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # what a later release has instead
-    levels.ACTION_LEVELS = {**levels.ACTION_LEVELS, TWICE: LEVEL}  # type: ignore[misc]  # as above
+    feature_levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # what a later release has instead
+    feature_levels.ACTION_LEVELS = {**feature_levels.ACTION_LEVELS, TWICE: LEVEL}  # type: ignore[misc]  # as above
 
-    from statehouse.core import validation
-    from statehouse.core.apply import actions, commits, engine
+    from statehouse_server.core import validation
+    from statehouse_server.core.apply import actions, commits, engine
 
     class Writes(actions.Writes):
         def _add(self, place: int, operation: Operation) -> None:
@@ -46,6 +45,6 @@ def _learn() -> None:
 
 if __name__ == "__main__":
     _learn()
-    from statehouse.daemon import main
+    from statehouse_server.daemon import main
 
     main()

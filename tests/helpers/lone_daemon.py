@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-DAEMON = (sys.executable, "-m", "statehouse.daemon")
+DAEMON = (sys.executable, "-m", "statehouse_server.daemon")
 WAIT_S = 60
 
 

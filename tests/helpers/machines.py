@@ -9,8 +9,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from statehouse import Statehouse
 from statehouse.testing import LocalCluster
+
+from statehouse import Statehouse
 from tests.helpers import markdown
 from tests.helpers.waiting import eventually
 

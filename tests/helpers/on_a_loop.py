@@ -11,9 +11,9 @@ import contextlib
 import inspect
 import threading
 
-from statehouse_sdk.client._async.as_of import AsyncAsOf
-from statehouse_sdk.client._async.client import AsyncStatehouse
-from statehouse_sdk.client._async.subscription import AsyncSubscription
+from statehouse._async.as_of import AsyncAsOf
+from statehouse._async.client import AsyncStatehouse
+from statehouse._async.subscription import AsyncSubscription
 
 CALL_S_MAX = 120
 HANDLES = (AsyncAsOf, AsyncSubscription)

@@ -10,12 +10,12 @@ from datetime import UTC, datetime
 from functools import partial
 
 import grpc
-from statehouse_proto.authority import Authority
+from statehouse._ca import Authority
+from statehouse.testing import LocalCluster
+from statehouse.testing.processes import DAEMON
 from statehouse_proto.services import methods
-from statehouse_sdk.testing.processes import DAEMON
 
 from statehouse import Statehouse, StatehouseError
-from statehouse.testing import LocalCluster
 from tests.helpers import members
 from tests.helpers.waiting import eventually
 

@@ -21,12 +21,12 @@ from statehouse_proto.services import (
     methods,
 )
 from statehouse_proto.v2 import common_pb2
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.node.disk import NodeFiles
+from statehouse_server.node.node import Node
+from statehouse_server.rpc.server import RpcServer
+from statehouse_server.rpc.wire.status_codes import DETAILS_KEY
 
-from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.node.disk import NodeFiles
-from statehouse.node.node import Node
-from statehouse.rpc.server import RpcServer
-from statehouse.rpc.wire.status_codes import DETAILS_KEY
 from tests.helpers.lone_consensus import LoneConsensus
 
 SERVICES = {

@@ -9,12 +9,12 @@ import sys
 from typing import TYPE_CHECKING
 from unittest import mock
 
-from statehouse_sdk.cli.main import run
+from statehouse.cli.main import run
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
 
-CTL = [sys.executable, "-m", "statehouse_sdk.cli"]
+CTL = [sys.executable, "-m", "statehouse.cli"]
 TIMEOUT_S = 120
 
 

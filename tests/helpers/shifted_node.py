@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-from statehouse_sdk.testing.processes import HOST, clean_environment, free_base_port
+from statehouse.testing.processes import HOST, clean_environment, free_base_port
 
 from tests.helpers.waiting import eventually
 
@@ -63,7 +63,7 @@ class ShiftedNode:
     def ctl(self, *arguments):
         """Runs `statehousectl` against the node and returns its output."""
         settings = {"STATEHOUSE_URL": self.url, "STATEHOUSE_CREDENTIALS": self.credentials}
-        return self._run([sys.executable, "-P", "-m", "statehouse_sdk.cli", *arguments], settings)
+        return self._run([sys.executable, "-P", "-m", "statehouse.cli", *arguments], settings)
 
     def _command(self, *arguments):
         settings = "--name", "n1", "--listen", self.url, "--data", self.data, *self.flags

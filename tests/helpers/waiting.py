@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, TypeVar
 
-from statehouse_sdk.errors import UnavailableError
+from statehouse.errors import UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,12 +12,12 @@ from functools import partial
 
 import grpc
 import pytest
+from statehouse._transport import channel
+from statehouse.cli.main import run
+from statehouse.formatting import format_ts
+from statehouse.models.events import CursorMark, LabelMark
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
-from statehouse_sdk.cli.main import run
-from statehouse_sdk.models.events import CursorMark, LabelMark
-from statehouse_sdk.models.text import format_ts
-from statehouse_sdk.transport import channel
 
 from statehouse import (
     Grant,

@@ -7,8 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import grpc
 import pytest
-from statehouse_proto import certificates
-from statehouse_proto.authority import Authority
+from statehouse._ca import Authority
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE
 
 from statehouse import (
@@ -17,6 +16,7 @@ from statehouse import (
     NotPermittedError,
     TransactionError,
 )
+from statehouse import _x509 as certificates
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 TASKS = 64

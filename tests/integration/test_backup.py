@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from statehouse_sdk.session import session
+from statehouse._session import session
 
 from statehouse import (
     HistoryReplacedError,

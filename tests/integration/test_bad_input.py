@@ -25,6 +25,7 @@ from statehouse_proto.services import (
     methods,
 )
 from statehouse_proto.v2 import common_pb2
+from statehouse_server.rpc.server import SERVICES
 
 from statehouse import (
     ConnectionError,
@@ -38,7 +39,6 @@ from statehouse import (
     TransactionError,
     TransactionExpiredError,
 )
-from statehouse.rpc.server import SERVICES
 from tests.helpers.lone_daemon import DAEMON, running
 from tests.helpers.shell import Shell
 from tests.helpers.standstill import Standstill

@@ -14,6 +14,7 @@ from tests.helpers.workload import Writers, check_record
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 

@@ -122,7 +122,7 @@ def test_nobody_listening_is_one_sentence_and_exit_code_one():
 def test_a_reader_that_leaves_is_quiet(ctl, agent_id):
     for number in range(3):
         ctl.done("put", agent_id, f"k{number}", "-", stdin=json.dumps("x" * 200_000))
-    pipeline = f'"{sys.executable}" -m statehouse_sdk.cli replay {agent_id} --json | head -c 10'
+    pipeline = f'"{sys.executable}" -m statehouse.cli replay {agent_id} --json | head -c 10'
     ended = subprocess.run(
         ["bash", "-c", pipeline], env=ctl.environment, capture_output=True, check=False, timeout=60
     )

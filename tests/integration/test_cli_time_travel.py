@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
-from statehouse_sdk.cli import history_file
-from statehouse_sdk.models.proofs import check_events
+from statehouse.cli import history_file
+from statehouse.models.proofs import check_events
+from statehouse_server.core import keys
+from statehouse_server.storage.database import Database
 
 from statehouse import Statehouse
-from statehouse.core import keys
-from statehouse.storage.database import Database
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 

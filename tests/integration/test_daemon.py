@@ -33,7 +33,7 @@ class Daemon:
 
     def __init__(self, *arguments, env=None):
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "statehouse.daemon", *arguments],
+            [sys.executable, "-m", "statehouse_server.daemon", *arguments],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -120,7 +120,7 @@ def on_loopback(tmp_path):
 def refusal(*arguments, env=None, code=1):
     """What a start that is refused says; it must be one sentence."""
     done = subprocess.run(
-        [sys.executable, "-m", "statehouse.daemon", *arguments],
+        [sys.executable, "-m", "statehouse_server.daemon", *arguments],
         capture_output=True,
         text=True,
         timeout=WAIT_S,
@@ -315,7 +315,7 @@ def test_a_bad_setting_is_refused_by_name_and_source(tmp_path):
 
 def test_settings_can_be_printed_without_starting(tmp_path):
     done = subprocess.run(
-        [sys.executable, "-m", "statehouse.daemon", "--name", "n9", "--print-config"],
+        [sys.executable, "-m", "statehouse_server.daemon", "--name", "n9", "--print-config"],
         capture_output=True,
         text=True,
         timeout=WAIT_S,

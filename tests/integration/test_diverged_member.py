@@ -6,19 +6,20 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
+from statehouse_server.core import codec
+from statehouse_server.core.codec import HASH_BYTES
+from statehouse_server.core.keys import META_STATE, Table, u64
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files.directory import StoreDirectory
 
 from statehouse import Statehouse
-from statehouse.core import codec
-from statehouse.core.codec import HASH_BYTES
-from statehouse.core.keys import META_STATE, Table, u64
-from statehouse.storage.database import Database
-from statehouse.storage.files.directory import StoreDirectory
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 WAIT_S = 60

@@ -12,7 +12,7 @@ from contextlib import closing
 from threading import Event
 
 import pytest
-from statehouse_sdk.calls import leases
+from statehouse._calls import leases
 
 from statehouse import (
     AsyncStatehouse,

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from statehouse.testing import LocalCluster, Server
 
 from statehouse import ConflictError, InvalidRequestError, MergeConflictError, NotFoundError
-from statehouse.testing import LocalCluster, Server
 from tests.helpers import markdown
 from tests.helpers.machines import section
 from tests.helpers.shell import Shell

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.cli.main import run
+from statehouse.cli.main import run
+from statehouse.testing import Server
 
 from statehouse import (
     AgentNotFoundError,
@@ -15,7 +16,6 @@ from statehouse import (
     replay_state,
     state_hash,
 )
-from statehouse.testing import Server
 
 
 @pytest.fixture(scope="module")

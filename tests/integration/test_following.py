@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 CLIENTS = pytest.mark.parametrize("connect", [Statehouse, OnALoop], ids=["threads", "asyncio"])

@@ -18,6 +18,7 @@ from tests.helpers.workload import AGENT, Writers, check_record
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 KILLS_EVERY_S = 2.0

@@ -18,12 +18,11 @@ from threading import Barrier, BrokenBarrierError
 from types import SimpleNamespace
 
 import pytest
-from statehouse_sdk.testing import processes
-from statehouse_sdk.testing.node import Node
-from statehouse_sdk.testing.processes import Process, free_base_port
+from statehouse.testing import ClusterError, LocalCluster, processes
+from statehouse.testing.node import Node
+from statehouse.testing.processes import Process, free_base_port
 
 from statehouse import Statehouse
-from statehouse.testing import ClusterError, LocalCluster
 from tests.helpers.waiting import eventually
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"

@@ -8,10 +8,10 @@ from functools import partial
 
 import msgspec
 import pytest
+from statehouse.testing import LocalCluster
 from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse import HistoryReplacedError, Statehouse
-from statehouse.testing import LocalCluster
 from tests.helpers import members
 from tests.helpers.lone_daemon import DAEMON, running
 from tests.helpers.waiting import eventually

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import grpc
 import pytest
+from statehouse.testing.processes import Process
 from statehouse_proto.services import STATE_SERVICE, methods
-from statehouse_sdk.testing.processes import Process
 
 from statehouse import Statehouse
 from tests.helpers import later_release, markdown, members
@@ -20,7 +20,7 @@ from tests.helpers.waiting import eventually
 from tests.helpers.workload import AGENT, Writers, check_record
 
 if TYPE_CHECKING:
-    from statehouse_sdk.testing import LocalCluster
+    from statehouse.testing import LocalCluster
 
     from tests.conftest import StartCluster
 
@@ -111,7 +111,7 @@ def test_clients_go_on_while_a_cluster_is_upgraded(fresh_cluster: StartCluster, 
 SYSTEMCTL = f"""#!{sys.executable}
 import sys
 from pathlib import Path
-from statehouse_sdk.testing import LocalCluster, processes
+from statehouse.testing import LocalCluster, processes
 
 if Path("upgraded").exists():
     processes.DAEMON = (sys.executable, "-m", "{later_release.__name__}")

@@ -31,9 +31,9 @@ from tests.helpers.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from statehouse_sdk.models.cluster import NodeStatus
-
+    from statehouse.models.cluster import NodeStatus
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 

@@ -381,6 +381,6 @@ class TestErrors:
 
 @pytest.fixture
 def free_address():
-    from statehouse_sdk.testing.processes import free_base_port
+    from statehouse.testing.processes import free_base_port
 
     return f"127.0.0.1:{free_base_port(1)}"

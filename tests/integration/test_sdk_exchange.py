@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from statehouse.testing import LocalCluster
+
     from tests.conftest import StartCluster
 
 THREADS = 64

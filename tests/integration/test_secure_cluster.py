@@ -14,14 +14,14 @@ from pathlib import Path
 
 import grpc
 import pytest
+from statehouse._x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import open_stream
-from statehouse_proto import certificates
-from statehouse_proto.certificates import KeyPair
 from statehouse_proto.services import V1_SERVICE, methods
 
 from statehouse import AsyncStatehouse, Statehouse
+from statehouse import _x509 as certificates
 from tests.helpers import members
 from tests.helpers.agents import refusal
 from tests.helpers.certificates import Authority

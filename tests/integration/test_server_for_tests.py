@@ -9,9 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from statehouse_sdk.testing import processes, server
+from statehouse.testing import ClusterError, Server, processes, server
 
-from statehouse.testing import ClusterError, Server
 from tests.helpers.waiting import eventually
 
 STARTS_ONE = """
@@ -91,7 +90,7 @@ def test_a_server_that_cannot_start_says_why(monkeypatch):
 def test_each_test_has_a_fresh_namespace_also_under_xdist(tmp_path):
     (tmp_path / "test_agent.py").write_text(TESTS)
     # By its module: then it is there though the environment was installed before the plugin was.
-    plugin = ["-p", "no:statehouse", "-p", "statehouse_sdk.testing.plugin"]
+    plugin = ["-p", "no:statehouse", "-p", "statehouse.testing.plugin"]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *plugin, "-n", "2", "-W", "error", str(tmp_path)],

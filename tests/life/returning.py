@@ -29,7 +29,7 @@ from tests.helpers.standstill import Standstill
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
-    from statehouse_sdk.models.cluster import NodeStatus
+    from statehouse.models.cluster import NodeStatus
 
     from statehouse import Statehouse
 

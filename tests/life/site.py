@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from statehouse_sdk.testing.processes import (
+from statehouse.testing.processes import (
     HOST,
     PEER_PORT_OFFSET,
     Process,
@@ -29,7 +29,7 @@ from tests.helpers.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from statehouse_sdk.models.cluster import NodeStatus
+    from statehouse.models.cluster import NodeStatus
 
 MACHINES = 16
 STRAYS_MAX = 4
@@ -64,7 +64,7 @@ class Node:
         return self.process is not None and self.process.runs(str(self.data))
 
     def start(self) -> None:
-        command = [sys.executable, "-m", "statehouse.daemon", "--name", self.name]
+        command = [sys.executable, "-m", "statehouse_server.daemon", "--name", self.name]
         command += ["--listen", self.client_address, "--peer-listen", self.peer_address]
         self.process = Process.start(
             [*command, "--data", str(self.data), *self.arguments], self.log

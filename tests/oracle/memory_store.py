@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from itertools import islice, takewhile
 
-from statehouse.core.apply.engine import Engine, batches
-from statehouse.core.codec import Head, decode_latest
-from statehouse.core.keys import Table
-from statehouse.storage.views import StateView
+from statehouse_server.core.apply.engine import Engine, batches
+from statehouse_server.core.codec import Head, decode_latest
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.views import StateView
 
 
 class MemoryRows:

@@ -10,15 +10,16 @@ import json
 from copy import copy
 from itertools import chain
 
-from statehouse.core import limits, marks
-from statehouse.core.errors import Reason
-from statehouse.core.model import (
+from statehouse_server.core import limits, system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import (
     Committed,
     Kind,
     Operation,
     Record,
 )
-from statehouse.core.read_rows import AgentRow, CursorRow, ForkRow, LabelRow
+from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow
+
 from tests.oracle.model_actions import outcomes, same_request
 from tests.oracle.model_refusals import name_of, refusal
 
@@ -134,10 +135,10 @@ class Model:
             name = (operation.namespace, operation.agent_id, operation.key)
             lives = self.lives.setdefault(name[:2], [Life()])
             life = lives[-1]
-            if operation.key == marks.ERASED and not life.begun:
+            if operation.key == system_records.ERASED and not life.begun:
                 life = lives[-2]  # A removed agent stays removed.
             life.begun = life.begun or commit_ts
-            if operation.key == marks.FORK:
+            if operation.key == system_records.FORK:
                 life.fork = parent, point = json.loads(operation.value)
                 inherited = self.agent(name[0], parent, point, self.commit_ts)
                 life.versions = [version.inherited_by(life) for version in inherited]
@@ -149,10 +150,10 @@ class Model:
             self.versions.append(Version(operation, numbers[-1], commit_ts, time_us))
             self.versions[-1].read_through = (life,)
             life.versions.append(self.versions[-1])
-            if operation.key == marks.ERASED:
-                removes = made.operations[-1].key == marks.REMOVED
+            if operation.key == system_records.ERASED:
+                removes = made.operations[-1].key == system_records.REMOVED
                 self._erase(name[:2], life, *json.loads(operation.value), removes=removes)
-            if operation.key == marks.REMOVED:
+            if operation.key == system_records.REMOVED:
                 lives.append(Life(commit_ts, max(one.version for one in self.versions) + 1))
         self.commits.append((commit_ts, time_us, made))
         results = tuple([result for _, result in written if result is not None])
@@ -290,11 +291,15 @@ class Model:
     def labels(self, namespace, agent_id, last):
         keys = {one.name[2] for one in self.agent(namespace, agent_id, last)}
         found = self._live(
-            namespace, agent_id, {key for key in keys if key.startswith(marks.LABEL)}, last, last
+            namespace,
+            agent_id,
+            {key for key in keys if key.startswith(system_records.LABEL)},
+            last,
+            last,
         )
         return [
             LabelRow(
-                one.key.removeprefix(marks.LABEL),
+                one.key.removeprefix(system_records.LABEL),
                 json.loads(one.value),
                 one.version,
                 one.commit_ts,
@@ -304,8 +309,8 @@ class Model:
         ]
 
     def cursors(self, namespace, last):
-        keys = {one.name[2] for one in self.agent(namespace, marks.CURSORS, last)}
-        found = self._live(namespace, marks.CURSORS, keys, last, last)
+        keys = {one.name[2] for one in self.agent(namespace, system_records.CURSORS, last)}
+        found = self._live(namespace, system_records.CURSORS, keys, last, last)
         return [
             CursorRow(one.key, *json.loads(one.value), one.version, one.commit_ts, True)
             for one in found

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 
 from msgspec import structs
-
-from statehouse.core import marks
-from statehouse.core.errors import Reason
-from statehouse.core.model import Action, Kind, OperationResult
+from statehouse_server.core import system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Action, Kind, OperationResult
 
 
 def outcomes(model, made):
@@ -23,7 +22,10 @@ def outcomes(model, made):
             keys = [f"{name[2]}{model.commit_ts + 1:016}-{number:04}" for number in places]
             key = next(key for key in keys if not _there(model, (*name[:2], key), earlier)[0])
             outcome = structs.replace(operation, key=key), OperationResult(place, key=key)
-        if name[2].startswith(marks.LABEL) and operation.value == b"%d" % marks.OWN_COMMIT:
+        if (
+            name[2].startswith(system_records.LABEL)
+            and operation.value == b"%d" % system_records.OWN_COMMIT
+        ):
             outcome = structs.replace(operation, value=b"%d" % (model.commit_ts + 1)), None
         kind, value = _there(model, name, earlier)
         if operation.action == Action.CREATE and kind != Kind.TOMBSTONE:

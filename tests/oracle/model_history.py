@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 
-from statehouse.core import marks
-from statehouse.core.model import Expectation, Kind
+from statehouse_server.core import system_records
+from statehouse_server.core.model import Expectation, Kind
+
 from tests.oracle.model_refusals import is_read
 
 
@@ -42,12 +43,14 @@ def _of_run(model, commit_ts, namespace, run_id):
 def _affects(version, prefix):
     """Whether an operation may change a key with this prefix."""
     _, agent_id, key = version.name
-    if key == marks.ERASED:
+    if key == system_records.ERASED:
         erased_key, erased_prefix, _ = json.loads(version.value)
         if erased_key:
             return erased_key.startswith(prefix)
         return erased_prefix.startswith(prefix) or prefix.startswith(erased_prefix)
-    return key in (marks.FORK, marks.REMOVED) or (key.startswith(prefix) and agent_id[:1] != "\x00")
+    return key in (system_records.FORK, system_records.REMOVED) or (
+        key.startswith(prefix) and agent_id[:1] != "\x00"
+    )
 
 
 def _later_erasures(model, versions, commit_ts, prefix):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 
-from statehouse.core import limits, marks
-from statehouse.core.errors import Reason
-from statehouse.core.model import Conflict, Expectation, Kind, Precondition
+from statehouse_server.core import limits, system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Conflict, Expectation, Kind, Precondition
 
-_REMADE = marks.FORK, marks.REMOVED, marks.ERASED
+_REMADE = system_records.FORK, system_records.REMOVED, system_records.ERASED
 
 
 def name_of(operation):
@@ -95,31 +95,35 @@ def _mark_refusal(model, made):
     labels_there = {}
     for operation in made.operations:
         name = name_of(operation)
-        if not marks.is_mark(*name[1:]):
+        if not system_records.is_mark(*name[1:]):
             continue
         deletes = operation.kind == Kind.TOMBSTONE
         told = None if deletes else json.loads(operation.value)
-        if operation.key == marks.FORK:
+        if operation.key == system_records.FORK:
             return _fork_refusal(model, operation, *told)
-        if operation.key == marks.REMOVED:
+        if operation.key == system_records.REMOVED:
             return None if model.lives_now(*name[:2]) else Reason.AGENT_NOT_FOUND
-        if operation.key == marks.ERASED:
+        if operation.key == system_records.ERASED:
             if name[:2] not in model.lives:
                 return Reason.AGENT_NOT_FOUND
             if told[2] > model.commit_ts:
                 return Reason.FUTURE_POINT
-        if operation.key.startswith(marks.LABEL):
+        if operation.key.startswith(system_records.LABEL):
             last = model.get(name, model.commit_ts)
             there = last is not None and last.kind != Kind.TOMBSTONE
             if deletes and not labels_there.get(name, there):
                 return Reason.LABEL_NOT_FOUND
-            if not deletes and model.commit_ts < told < marks.OWN_COMMIT:
+            if not deletes and model.commit_ts < told < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
             written = {one[:2] for one in map(name_of, made.operations) if one[2][:1] != "\x00"}
             if not deletes and name[:2] not in written and not model.lives_now(*name[:2]):
                 return Reason.AGENT_NOT_FOUND
             labels_there[name] = not deletes
-        if operation.agent_id == marks.CURSORS and not deletes and told[0] > model.commit_ts:
+        if (
+            operation.agent_id == system_records.CURSORS
+            and not deletes
+            and told[0] > model.commit_ts
+        ):
             return Reason.FUTURE_POINT
     return None
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core import codec
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.state_store import StateStore
 
-from statehouse.core import codec
-from statehouse.core.keys import Table
-from statehouse.storage.state_store import StateStore
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, group
 

@@ -20,12 +20,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec import structs
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core import codec, limits
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Committed, Expectation, Kind
+from statehouse_server.storage.mvcc import records
+from statehouse_server.storage.state_store import StateStore
 
-from statehouse.core import codec, limits
-from statehouse.core.errors import Reason
-from statehouse.core.model import Committed, Expectation, Kind
-from statehouse.storage.agents import records
-from statehouse.storage.state_store import StateStore
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model

@@ -6,10 +6,10 @@ import time
 from random import Random
 
 import pytest
-from statehouse_sdk import AsyncStatehouse, TrimmedError, UnrelatedAgentsError
-from statehouse_sdk.models import merge_steps
+from statehouse.models import merge_steps
+from statehouse_server.core.model import Submission
 
-from statehouse.core.model import Submission
+from statehouse import AsyncStatehouse, TrimmedError, UnrelatedAgentsError
 from tests.helpers.naming import named
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving

@@ -9,13 +9,13 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from statehouse_server.core import limits, system_records
+from statehouse_server.core.apply.engine import Engine
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed
+from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Removal, Rule
 
-from statehouse.core import limits, marks
-from statehouse.core.apply.engine import Engine
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.keys import Table
-from statehouse.core.marks import Cursor, Erasure, Fork, Label, Removal, Rule
-from statehouse.core.model import Committed
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.stores import Dictionaries, OnRocksDB
@@ -117,7 +117,7 @@ class Twins:
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
         (answer,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
         agent = operation.agent_id
-        one = marks.mark_of(agent, operation.key, operation.kind, operation.value)
+        one = system_records.mark_of(agent, operation.key, operation.kind, operation.value)
         named = one.parent_id if isinstance(one, Fork) else agent
         with self.store.view() as view:
             held = [read(view, named, key, one.commit_ts) for key in KEYS] if one.commit_ts else []

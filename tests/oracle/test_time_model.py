@@ -11,13 +11,13 @@ from typing import NamedTuple
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import structs
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.timers import decode_lease
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table, names
+from statehouse_server.core.model import Action, Committed, Ending, Expectation, Submission
+from statehouse_server.core.system_records import Fork, Lease, Removal
 
-from statehouse.core import codec, marks
-from statehouse.core.apply.timers import decode_lease
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table, names
-from statehouse.core.marks import Fork, Lease, Removal
-from statehouse.core.model import Action, Committed, Ending, Expectation, Submission
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, write
@@ -96,7 +96,7 @@ class Model:
         asked = []
         if proof != "no proof":
             token = (claim.commit_ts if claim else 0) + (proof == "old proof")
-            asked = [expect(marks.LEASE, Expectation.HELD, token, agent=agent)]
+            asked = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
         is_free = all(key.startswith("inbox/") for key, _ in writes)
         if proof == "old proof" or (claim is None if asked else claim and not is_free):
             return self._refused(Reason.STALE_OWNER, *operations, preconditions=asked)
@@ -140,7 +140,7 @@ class Model:
     def _renew(self, lease, is_old):
         held = self.held.get(lease)
         token = (held.commit_ts if held else 0) + is_old
-        key = marks.LEASE + lease[1]
+        key = system_records.LEASE + lease[1]
         renewal = structs.replace(
             write(key, str(token).encode(), agent=lease[0]), action=Action.RENEW.value
         )
@@ -156,10 +156,10 @@ class Model:
         before = len(self.values) + len(self.held)
         for ending in asked:
             (_, agent, name), number = names(ending.key), ending.number
-            if name.startswith(marks.LEASE):
-                held = self.held.get((agent, name.removeprefix(marks.LEASE)))
+            if name.startswith(system_records.LEASE):
+                held = self.held.get((agent, name.removeprefix(system_records.LEASE)))
                 if held is not None and held.renewed_at == number:
-                    del self.held[agent, name.removeprefix(marks.LEASE)]
+                    del self.held[agent, name.removeprefix(system_records.LEASE)]
             else:
                 value = self.values.get((agent, name))
                 if value is not None and value.due_us == number <= self.time_us:
@@ -193,7 +193,7 @@ class Model:
                 del things[name]
         asked = []
         if claim:
-            asked = [expect(marks.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
+            asked = [expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
         return self._committed(removal, preconditions=asked)
 
     def _begin(self, lease, commit_ts=None):
@@ -262,7 +262,7 @@ def _compare(model, store):
     }
     held = {
         (one.agent_id, one.name): Held(
-            one.commit_ts, rows[one.agent_id, marks.LEASE + one.name].renewed_at
+            one.commit_ts, rows[one.agent_id, system_records.LEASE + one.name].renewed_at
         )
         for one in view.leases("default")
     }

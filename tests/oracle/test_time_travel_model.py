@@ -17,10 +17,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-
-from statehouse.core import limits
-from statehouse.core.errors import Reason
-from statehouse.core.marks import (
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Committed, Kind, Metadata
+from statehouse_server.core.system_records import (
     CURSORS,
     ERASED,
     OWN_COMMIT,
@@ -30,8 +30,8 @@ from statehouse.core.marks import (
     Label,
     Removal,
 )
-from statehouse.core.model import Committed, Kind, Metadata
-from statehouse.storage.agents import records
+from statehouse_server.storage.mvcc import records
+
 from tests.helpers.chain import check_chain
 from tests.helpers.naming import named
 from tests.helpers.seeds import seeds_of

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from statehouse.core import codec, marks
-from statehouse.core.codec import Group
-from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.core.model import (
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.codec import Group
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.model import (
     Action,
     Expectation,
     KeyRange,
@@ -63,7 +63,7 @@ def read_range(
 
 
 def mark(one, *, namespace="default", agent="a"):
-    return marks.operation_of(namespace, agent, one)
+    return system_records.operation_of(namespace, agent, one)
 
 
 def transaction(

@@ -9,15 +9,23 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from statehouse.core import codec
-from statehouse.core.model import Committed, KeyRange, Kind, Operation, Submission, Transaction
+from statehouse_server.core import codec
+from statehouse_server.core.model import (
+    Committed,
+    KeyRange,
+    Kind,
+    Operation,
+    Submission,
+    Transaction,
+)
+
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
 
 if TYPE_CHECKING:
     from statehouse_cluster.interfaces import Outcome
+    from statehouse_server.storage.views import StateView
 
-    from statehouse.storage.views import StateView
     from tests.simulation.world import World
 
 _AGENT = "room"

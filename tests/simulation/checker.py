@@ -10,8 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.raft.configuration import decode_configuration
-
-from statehouse.core import codec
+from statehouse_server.core import codec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -12,10 +12,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import NotLeader, OutcomeUnknown, Overloaded
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import (
+    Committed,
+    Kind,
+    Operation,
+    Refused,
+    Submission,
+    Transaction,
+)
 
-from statehouse.core import codec
-from statehouse.core.errors import Reason
-from statehouse.core.model import Committed, Kind, Operation, Refused, Submission, Transaction
 from tests.checkers.history import FAILED, OK, Commit, Get, Scan, Write
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE, row_of, rows_of

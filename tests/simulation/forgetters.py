@@ -8,13 +8,14 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from statehouse.core import codec, marks
-from statehouse.core.apply.forgetting.trimmed import TRIM
-from statehouse.core.codec import Head
-from statehouse.core.keys import Table
-from statehouse.core.marks import Erasure, Removal, Rule
-from statehouse.core.marks.access import User
-from statehouse.core.model import Committed, Kind, Operation, Submission, Transaction
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.retention.watermarks import TRIM
+from statehouse_server.core.codec import Head
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed, Kind, Operation, Submission, Transaction
+from statehouse_server.core.system_records import Erasure, Removal, Rule
+from statehouse_server.core.system_records.access import User
+
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
 
@@ -96,7 +97,7 @@ class _Forgetter:
             user = User(self._agent, ("admin",) if self._sequence % 20 == 2 else ())
             rule = Rule("f", versions=1)
             mark = {"remove": Removal(), "erase": Erasure(), "rule": rule, "user": user}[what]
-            operation = marks.operation_of(NAMESPACE, self._agent, mark)
+            operation = system_records.operation_of(NAMESPACE, self._agent, mark)
         transaction = Transaction(
             self._client_id, self._sequence, f"{self._agent}-{self._sequence}", (operation,)
         )

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from statehouse.core import model
+from statehouse_server.core import model
+
 from tests.checkers.history import Commit, Event, Row, Written
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from statehouse.core.model import Record
-    from statehouse.storage.views import StateView
+    from statehouse_server.core.model import Record
+    from statehouse_server.storage.views import StateView
 
 NAMESPACE = "simulated"
 AGENT = "a"

@@ -11,10 +11,9 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from statehouse.core import codec, marks
-from statehouse.core.keys import Table
-from statehouse.core.marks import Lease
-from statehouse.core.model import (
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import (
     Action,
     Committed,
     Expectation,
@@ -24,7 +23,9 @@ from statehouse.core.model import (
     Submission,
     Transaction,
 )
-from statehouse.node.endings import LeaseClock, clock_fault, expired
+from statehouse_server.core.system_records import Lease
+from statehouse_server.node.expiry import LeaseClock, clock_fault, expired
+
 from tests.oracle.memory_store import MemoryStore
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
@@ -32,9 +33,9 @@ from tests.simulation.history_rows import NAMESPACE
 if TYPE_CHECKING:
     from statehouse_cluster.interfaces import Outcome
     from statehouse_cluster.raft.engine import Engine
+    from statehouse_server.core.apply.timers import LeaseRow
+    from statehouse_server.core.model import EventBody
 
-    from statehouse.core.apply.timers import LeaseRow
-    from statehouse.core.model import EventBody
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
@@ -84,11 +85,11 @@ class Holder:
         self.rest()
 
     def _ask(self, node: SimulatedNode) -> None:
-        lease = marks.LEASE + _LEASES[self._agent]
+        lease = system_records.LEASE + _LEASES[self._agent]
         if not self._token:
             self._asked_for = "take"
             mark = Lease(_LEASES[self._agent], self._name, TTL_US)
-            self._propose(node, marks.operation_of(NAMESPACE, self._agent, mark))
+            self._propose(node, system_records.operation_of(NAMESPACE, self._agent, mark))
         elif self._random.random() < 0.5:
             self._asked_for = "renew"
             token, renew = str(self._token).encode(), Action.RENEW.value
@@ -134,7 +135,7 @@ def _leads(node: SimulatedNode) -> bool:
 
 
 class SimulatedEndings:
-    """As `statehouse.node.endings.Endings`, in the rounds of a simulated node."""
+    """As `statehouse_server.node.expiry.Endings`, in the rounds of a simulated node."""
 
     def __init__(self, node: SimulatedNode) -> None:
         self._node = node
@@ -214,7 +215,7 @@ class Judge:
                 proven.add((asked.agent_id, asked.key))
         for place, row in enumerate(event.operations):
             name = row.agent_id, row.key
-            if row.key.startswith(marks.LEASE):
+            if row.key.startswith(system_records.LEASE):
                 self._lease(name, event, place in ended, row.kind, now_s)
                 continue
             if place in ended:
@@ -222,7 +223,7 @@ class Judge:
                     raise Violation(f"{name} expired before its time")
                 self._world.mark("value expired")
                 continue
-            claim = row.agent_id, marks.LEASE
+            claim = row.agent_id, system_records.LEASE
             if claim in self._held and claim not in proven:
                 raise Violation(f"{event.txn_id} writes to an agent that another one has claimed")
             self._due_us.pop(name, None)

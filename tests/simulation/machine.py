@@ -10,10 +10,10 @@ if TYPE_CHECKING:
     from random import Random
 
     from statehouse_cluster.interfaces import Entry, Position
+    from statehouse_server.core.codec import Head
+    from statehouse_server.core.model import Answer
+    from statehouse_server.storage.views import StateView
 
-    from statehouse.core.codec import Head
-    from statehouse.core.model import Answer
-    from statehouse.storage.views import StateView
     from tests.simulation.checker import Checker
     from tests.simulation.stores import Store
 

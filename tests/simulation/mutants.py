@@ -25,10 +25,9 @@ from statehouse_cluster.raft.log import RaftLog
 from statehouse_cluster.raft.replication import Replication
 from statehouse_cluster.raft.state import RaftState
 from statehouse_cluster.raft.transport import RaftTransport
-
-from statehouse.core.apply import engine as apply_engine
-from statehouse.core.apply import refusals
-from statehouse.core.apply.sessions import Sessions
+from statehouse_server.core.apply import engine as apply_engine
+from statehouse_server.core.apply import preconditions
+from statehouse_server.core.apply.sessions import Sessions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -300,7 +299,7 @@ _ALL += (
 _ALL += (
     _one(
         "a lease counts whoever holds it",
-        refusals,
+        preconditions,
         "conflict_of",
         "holds = exists and commit_ts == precondition.number",
         "holds = exists",

@@ -21,9 +21,9 @@ from statehouse_cluster.members.admission import Admission, OldCopy, Outdated
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.engine import Engine
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.storage.table_rows import StoreFailed
 
-from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.storage.table_rows import StoreFailed
 from tests.simulation.disk import CrashingNote, SimulatedDisk, WatchedJournal
 from tests.simulation.files import Crash
 from tests.simulation.holders import SimulatedEndings
@@ -34,7 +34,8 @@ from tests.simulation.watch import Watch
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from statehouse.core.model import Submission
+    from statehouse_server.core.model import Submission
+
     from tests.simulation.machine import SimulatedMachine
     from tests.simulation.network import Connection
     from tests.simulation.world import World

@@ -7,14 +7,16 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
-from statehouse.storage.files.rewinding import rewind
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreRefused
+from statehouse_server.storage.files.point_in_time import rewind
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreRefused
+
 from tests.simulation.checker import Violation
 from tests.simulation.stores import RocksStore
 
 if TYPE_CHECKING:
-    from statehouse.storage.views import StateView
+    from statehouse_server.storage.views import StateView
+
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 

@@ -1,6 +1,6 @@
 """Tables of rows in memory that know how to take back what was written last.
 
-It answers `statehouse.storage.table_rows.Rows` and the engine. A batch is written as one; the
+It answers `table_rows.Rows` and the engine. A batch is written as one; the
 batches since the last `sync` can be taken back, newest first, as a power loss does to a write-ahead
 log. It must not know what the rows mean.
 """
@@ -10,12 +10,12 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from typing import TYPE_CHECKING
 
-from statehouse.core.keys import Table
+from statehouse_server.core.keys import Table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from statehouse.core.view import Delete, Put
+    from statehouse_server.core.view import Delete, Put
 
     Row = tuple[bytes, bytes]
     Undo = list[tuple["_Table", bytes, bytes | None]]

@@ -1,35 +1,34 @@
 """What a simulated node answers to users of the SDK: as node.py and the services, without threads.
 
 The conversions are the product's, from the wire's messages and back; what stands between them here
-is the order of things in `statehouse.node.node.Node`: refuse, ask consensus, answer or refuse.
+is the order of things in `Node`: refuse, ask consensus, answer or refuse.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from statehouse._transport.status_codes import refusal_from_details
 from statehouse_cluster.interfaces import NotLeader, Role
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2
-from statehouse_sdk.transport.status_codes import refusal_from_details
-
-from statehouse.core import codec
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.model import Committed
-from statehouse.node import translation
-from statehouse.rpc.services import point_reads
-from statehouse.rpc.wire import commits, state
-from statehouse.rpc.wire.status_codes import details_message
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Committed
+from statehouse_server.node import translation
+from statehouse_server.rpc.services import point_reads
+from statehouse_server.rpc.wire import commits, state
+from statehouse_server.rpc.wire.status_codes import details_message
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from statehouse._transport.failure import FailedAttempt
     from statehouse_cluster.interfaces import Outcome
     from statehouse_cluster.raft.engine import Engine
-    from statehouse_sdk.transport.failure import FailedAttempt
+    from statehouse_server.core.errors import LeaderHint
+    from statehouse_server.core.model import Submission
 
-    from statehouse.core.errors import LeaderHint
-    from statehouse.core.model import Submission
     from tests.simulation.node import SimulatedNode
 
     Reply = Callable[[Any], None]

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 from statehouse_cluster.disk.files import read_whole
 from statehouse_cluster.interfaces import LEVEL_MIN, Position
+from statehouse_server.core import codec, feature_levels
+from statehouse_server.core.apply.engine import Engine, batches
+from statehouse_server.core.apply.retention.watermarks import TRIM
+from statehouse_server.core.codec import Head
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.views import StateView
 
-from statehouse.core import codec, levels
-from statehouse.core.apply.engine import Engine, batches
-from statehouse.core.apply.forgetting.trimmed import TRIM
-from statehouse.core.codec import Head
-from statehouse.core.keys import Table
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.views import StateView
 from tests.simulation.rows import MemoryRows
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from random import Random
 
     from statehouse_cluster.interfaces import Entry, StateMachine
+    from statehouse_server.core.model import Answer
 
-    from statehouse.core.model import Answer
     from tests.simulation.files import SimulatedFiles
 
     class Store(StateMachine, Protocol):
@@ -82,7 +82,7 @@ class MemoryStore:
         time_us = max(self._now_us(), self.head.committed_at_us)
         seed = time_us.to_bytes(codec.SEED_BYTES, "big")
         # Consensus may have a level that the engine does not know yet.
-        level = min(level, levels.FEATURE_LEVEL)
+        level = min(level, feature_levels.FEATURE_LEVEL)
         erases, trims = self.head.erasures > 0, TRIM in commands
         group = codec.Group(time_us, tuple(commands), level, seed, erases, trims)
         return codec.encode_group(group)
@@ -193,7 +193,7 @@ class RocksStore(StateStore):
         super().__init__(directory, now_us=now_us, random_bytes=bytes)
 
     def group(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
-        return super().group(commands, min(level, levels.FEATURE_LEVEL))
+        return super().group(commands, min(level, feature_levels.FEATURE_LEVEL))
 
     def sync(self) -> None:
         super().sync()

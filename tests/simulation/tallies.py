@@ -17,7 +17,7 @@ from tests.simulation.history_rows import NAMESPACE
 if TYPE_CHECKING:
     from random import Random
 
-    from statehouse.storage.views import StateView
+    from statehouse_server.storage.views import StateView
 
 _AGENT = "tally"
 _KEYS = ("n", "m", "either")

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.keys import Table
 
-from statehouse.core.keys import Table
 from tests.helpers.chain import check_chain
 from tests.oracle.writing import Writer, delete, version_is, write
 from tests.simulation.files import SimulatedFiles

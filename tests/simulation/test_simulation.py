@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Refused, Submission
 
-from statehouse.core.errors import Reason
-from statehouse.core.model import Refused, Submission
 from tests.simulation.checker import Violation
 from tests.simulation.known_seeds import known_seeds
 from tests.simulation.options import (

@@ -14,16 +14,16 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
+from statehouse._calls.commit import PendingCommit
+from statehouse._session import ids, session
+from statehouse._transport import status_codes
+from statehouse._transport.failure import FailedAttempt
+from statehouse.config import ClientConfig
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk import errors
-from statehouse_sdk.calls.commit import PendingCommit
-from statehouse_sdk.config import ClientConfig
-from statehouse_sdk.session import ids, session
-from statehouse_sdk.transport import status_codes
-from statehouse_sdk.transport.failure import FailedAttempt
+from statehouse_server.rpc.services.state import submission
 
-from statehouse.rpc.services.state import submission
+from statehouse import errors
 from tests.checkers.history import FAILED, OK, Commit, Get, Precondition, Row, Scan, Write
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE

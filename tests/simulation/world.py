@@ -24,9 +24,9 @@ from uuid import UUID
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk import identity, segment
 from statehouse_cluster.snapshots import checkpoint, transfer
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Refused
 
-from statehouse.core.errors import Reason
-from statehouse.core.model import Refused
 from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Checker, Violation
 from tests.simulation.clients import Clients
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from statehouse_cluster.interfaces import Member
+    from statehouse_server.core.model import Submission
 
-    from statehouse.core.model import Submission
     from tests.checkers.history import Operation
     from tests.simulation.disk import SimulatedDisk
     from tests.simulation.options import Options

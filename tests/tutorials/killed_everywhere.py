@@ -16,8 +16,8 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 # Imported once, before the first fork; each run makes its own client.
-import statehouse_sdk.client._sync.client
-import statehouse_sdk.transport.blocking_exchange
+import statehouse._sync.client
+import statehouse._transport.blocking_exchange
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -53,7 +53,7 @@ def _in_a_child(script: str, lines: int) -> int:
 
 def _kill_at(lines: int, script: str) -> None:
     left = lines
-    calling = statehouse_sdk.transport.blocking_exchange.Exchange.call.__code__
+    calling = statehouse._transport.blocking_exchange.Exchange.call.__code__
 
     def enter(frame: FrameType, _event: str, _argument: Any) -> Any:
         code = frame.f_code

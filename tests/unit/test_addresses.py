@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import pytest
-
-from statehouse.addresses import Address, parse
+from statehouse_server.addresses import Address, parse
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from statehouse_cluster.network.certificates import rehearse_handshake
-from statehouse_sdk import config as sdk_config
+from statehouse_server import cli, config
+from statehouse_server.core.codec import Head
 
-from statehouse import commands, config
-from statehouse.core.codec import Head
+from statehouse import config as sdk_config
 
 
 def test_who_makes_a_cluster_that_cannot_grow_learns_it_at_once(tmp_path):
@@ -15,22 +15,22 @@ def test_who_makes_a_cluster_that_cannot_grow_learns_it_at_once(tmp_path):
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config
-        assert told in commands._described(settings, "new", Head())
+        assert told in cli._described(settings, "new", Head())
 
 
 def test_a_node_that_secures_itself_has_all_that_init_makes(tmp_path):
     flags = {"listen": "0.0.0.0:4000", "data_dir": tmp_path / "data"}
-    settings = commands.secured(config.load(flags, {}, None).config)
-    before = commands.certificates(settings)
+    settings = cli.secured(config.load(flags, {}, None).config)
+    before = cli.certificates(settings)
     admin = tmp_path / "data/secure/admin.toml"
     assert sdk_config.resolve(None, None, None, {}, admin).endpoints == ("localhost:4000",)
     known = admin.read_bytes()
 
     moved = config.load(flags | {"advertise": "db1.corp:4000"}, {}, None).config
-    after = commands.certificates(commands.secured(moved))
+    after = cli.certificates(cli.secured(moved))
     assert admin.read_bytes() == known
     rehearse_handshake(before.context(accepts=True), after.context(accepts=False))
 
     (tmp_path / "data/secure/ca.key").unlink()
     known = after.pem()
-    assert commands.certificates(commands.secured(moved)).pem() == known
+    assert cli.certificates(cli.secured(moved)).pem() == known

@@ -5,9 +5,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
-
-from statehouse import commands
-from statehouse.config import ConfigError, NodeConfig, load
+from statehouse_server import cli
+from statehouse_server.config import ConfigError, NodeConfig, load
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
 
@@ -193,7 +192,7 @@ def test_a_file_that_is_not_there_is_refused_in_words(tmp_path):
 def test_what_is_shown_means_the_same_when_read_back(tmp_path):
     flags = {"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2", "data_dir": 'a "b"\\c'}
     effective = load(flags, {}, None)
-    shown = commands.shown(effective)
+    shown = cli.shown(effective)
     assert len(shown.splitlines()) == len(dataclasses.fields(NodeConfig))
     assert tomllib.loads(shown)["name"] == "n2"
     assert loaded(file=written(tmp_path, shown)) == effective.config
@@ -204,6 +203,6 @@ def test_the_page_lists_exactly_the_settings_with_their_flags_variables_and_defa
     rows = [line for line in page.splitlines() if line.startswith("| `")]
     defaults = {one.name: getattr(NodeConfig(), one.name) for one in dataclasses.fields(NodeConfig)}
     for row, setting in zip(rows, dataclasses.fields(NodeConfig), strict=True):
-        about, default = setting.metadata, commands.as_toml(defaults[setting.name])
+        about, default = setting.metadata, cli.as_toml(defaults[setting.name])
         cells = setting.name, about["flag"], about["variable"], default
         assert row == " | ".join(["", *(f"`{cell}`" for cell in cells), about["text"], ""]).strip()

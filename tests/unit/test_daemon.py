@@ -10,10 +10,9 @@ import socket
 import pytest
 from click.testing import CliRunner
 from statehouse_cluster.startup import StartRefused
-
-from statehouse import addresses, daemon
-from statehouse.rpc.server import BindError, RpcServer
-from statehouse.storage.table_rows import StoreRefused
+from statehouse_server import addresses, daemon
+from statehouse_server.rpc.server import BindError, RpcServer
+from statehouse_server.storage.table_rows import StoreRefused
 
 
 def caused_by(error, number):

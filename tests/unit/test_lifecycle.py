@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import pytest
-
-from statehouse.lifecycle import TRANSITIONS, Event, Phase, can_answer, has_status, next_phase
+from statehouse_server.status import TRANSITIONS, Event, Phase, can_answer, has_status, next_phase
 
 TOLD = {
     Event.FORMS: Phase.FORMING,

@@ -5,8 +5,7 @@ import json
 import logging
 
 import pytest
-
-from statehouse import logs
+from statehouse_server import logs
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ import time
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from statehouse_server.process import Clock
 
-from statehouse.process import Clock
 from tests.helpers.certificates import Authority
 
 SERVE = """
@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-from statehouse import process
+from statehouse_server import process
 
 process.prepare()
 pem = [open(name, "rb").read() for name in ("node.key", "node.crt")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from statehouse.supervisor import supervise
+from statehouse_server.supervisor import supervise
 
 
 def test_a_failed_job_is_logged_and_restarted(caplog):

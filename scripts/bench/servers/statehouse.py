@@ -6,9 +6,10 @@ import os
 import signal
 from typing import TYPE_CHECKING
 
+from statehouse.testing import LocalCluster
+
 from scripts.bench.failures import BenchFailed
 from statehouse import Statehouse
-from statehouse.testing import LocalCluster
 
 if TYPE_CHECKING:
     from pathlib import Path

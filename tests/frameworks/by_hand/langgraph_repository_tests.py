@@ -8,7 +8,7 @@ from importlib import import_module
 import pytest
 from langgraph.checkpoint.conformance import spec
 from langgraph.checkpoint.memory import InMemorySaver
-from statehouse_integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver
 
 REPOSITORY = "https://github.com/langchain-ai/langgraph"
 COMMIT = "f09cfe8ff"

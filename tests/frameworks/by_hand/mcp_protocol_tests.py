@@ -10,15 +10,15 @@ import urllib.error
 import urllib.request
 
 import pytest
-from statehouse_sdk.testing.processes import free_base_port
+from statehouse.testing.processes import free_base_port
 
 SUITE = "@modelcontextprotocol/conformance@0.1.16"
 SCENARIOS = ("server-initialize", "ping", "tools-list", "dns-rebinding-protection")
 SERVE = """
 import sys
 
-from statehouse_integrations.mcp_server.memory import Memory
-from statehouse_integrations.mcp_server.program import MEMORY, server
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.integrations.mcp_server.program import MEMORY, server
 
 from statehouse import AsyncStatehouse
 

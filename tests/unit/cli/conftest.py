@@ -7,8 +7,8 @@ import sys
 from dataclasses import dataclass
 
 import pytest
-from statehouse_sdk.cli import settings
-from statehouse_sdk.cli.main import run
+from statehouse.cli import settings
+from statehouse.cli.main import run
 
 from tests.unit.cli.fake_client import FakeCluster
 

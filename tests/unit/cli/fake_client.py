@@ -10,21 +10,21 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from statehouse_sdk.errors import (
+from statehouse.errors import (
     Conflict,
     ConflictError,
     HistoryReplacedError,
     LeaseLostError,
     StatehouseError,
 )
-from statehouse_sdk.models.cluster import Access, AddProgress, Leader, Member, NodeStatus, User
-from statehouse_sdk.models.events import Metadata, Operation, ReplayEvent
-from statehouse_sdk.models.state import Preview, Snapshot, StateResult
+from statehouse.models.cluster import Access, AddProgress, Leader, Member, NodeStatus, User
+from statehouse.models.events import Metadata, Operation, ReplayEvent
+from statehouse.models.state import Preview, Snapshot, StateResult
 
 from tests.unit.cli.fake_history import FIRST_COMMIT_AT, FakeHistory, FakePast
 
 if TYPE_CHECKING:
-    from statehouse_sdk.models.leases import LeaseHolder
+    from statehouse.models.leases import LeaseHolder
 
 
 def member(number: int, **changes: Any) -> Member:

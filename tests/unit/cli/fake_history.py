@@ -11,16 +11,16 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from statehouse_sdk.errors import (
+from statehouse.errors import (
     AgentExistsError,
     FuturePointError,
     LabelNotFoundError,
     StatehouseError,
 )
-from statehouse_sdk.models.diff import Diff, KeyChange, same
-from statehouse_sdk.models.events import LabelMark, Metadata, Operation, ReplayEvent
-from statehouse_sdk.models.explanation import ExplainedCommit, Explanation, Read
-from statehouse_sdk.models.history import (
+from statehouse.models.diff import Diff, KeyChange, same
+from statehouse.models.events import LabelMark, Metadata, Operation, ReplayEvent
+from statehouse.models.explanation import ExplainedCommit, Explanation, Read
+from statehouse.models.history import (
     Cursor,
     FieldBlame,
     ForkPoint,

@@ -6,8 +6,9 @@ import sys
 from datetime import UTC, datetime
 from hashlib import sha256
 
-from statehouse_proto import certificates
-from statehouse_sdk.models.cluster import AccessToken, Quota, User
+from statehouse.models.cluster import AccessToken, Quota, User
+
+from statehouse import _x509 as certificates
 
 
 def test_a_ban_by_credentials_is_of_the_user_and_not_of_the_authority(ctl, fake, tmp_path):

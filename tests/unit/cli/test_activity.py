@@ -6,8 +6,8 @@ import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse_sdk.models.events import Metadata, ReplayEvent
-from statehouse_sdk.models.history import (
+from statehouse.models.events import Metadata, ReplayEvent
+from statehouse.models.history import (
     Activity,
     RecentAgent,
     RecentAgents,

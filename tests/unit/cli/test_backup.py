@@ -11,10 +11,10 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
-from statehouse_proto.backup_file import FEATURE_LEVEL, Reader, Writer
-from statehouse_sdk.cli import copying, settings
-from statehouse_sdk.errors import UnavailableError
-from statehouse_sdk.models.cluster import StateCopy, StateFile
+from statehouse._backup_format import FEATURE_LEVEL, Reader, Writer
+from statehouse.cli import copying, settings
+from statehouse.errors import UnavailableError
+from statehouse.models.cluster import StateCopy, StateFile
 
 from tests.unit.cli.fake_client import FakeClient
 

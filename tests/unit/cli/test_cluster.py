@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.errors import MembershipError, UnavailableError
-from statehouse_sdk.models.cluster import AddProgress
+from statehouse.errors import MembershipError, UnavailableError
+from statehouse.models.cluster import AddProgress
 
 from tests.unit.cli.fake_client import FakeClient, member
 

@@ -7,7 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse_sdk.cli.dump import BATCH_KEYS_MAX
+from statehouse.cli.dump import BATCH_KEYS_MAX
 
 from tests.unit.cli.fake_client import FakeClient, FakeTransaction
 

@@ -6,7 +6,7 @@ import os
 import sys
 
 import pytest
-from statehouse_sdk.cli import output
+from statehouse.cli import output
 
 from tests.unit.cli.fake_client import FakeClient
 

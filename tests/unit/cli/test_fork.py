@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.errors import MergeConflict, MergeConflictError
-from statehouse_sdk.models.diff import ABSENT
-from statehouse_sdk.models.merge import Merge, MergedKey
+from statehouse.errors import MergeConflict, MergeConflictError
+from statehouse.models.diff import ABSENT
+from statehouse.models.merge import Merge, MergedKey
 
 from tests.unit.cli.fake_client import FakeClient
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.models.explanation import Read
+from statehouse.models.explanation import Read
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.models.leases import LeaseHolder
+from statehouse.models.leases import LeaseHolder
 
 from tests.unit.cli.fake_history import FIRST_COMMIT_AT
 

@@ -18,10 +18,10 @@ from pathlib import Path
 
 import pytest
 from click.shell_completion import ShellComplete
-from statehouse_console import program
-from statehouse_proto.authority import Authority
-from statehouse_sdk.cli.main import COMMANDS, cli, run
-from statehouse_sdk.errors import ConnectionError, StatehouseError
+from statehouse._ca import Authority
+from statehouse.cli.main import COMMANDS, cli, run
+from statehouse.console import server as program
+from statehouse.errors import ConnectionError, StatehouseError
 
 from tests.unit.cli.fake_client import FakeClient
 
@@ -112,7 +112,7 @@ def test_a_wrong_setting_is_exit_code_two(capsys, arguments, reason):
 
 def test_who_waits_at_a_terminal_soon_reads_for_what():
     reader, terminal = pty.openpty()
-    command = [sys.executable, "-m", "statehouse_sdk.cli", "--url", "127.0.0.1:1", "get", "a", "k"]
+    command = [sys.executable, "-m", "statehouse.cli", "--url", "127.0.0.1:1", "get", "a", "k"]
     with subprocess.Popen(command, stderr=terminal) as waiting:
         os.close(terminal)
         told = os.read(reader, 1000)
@@ -137,7 +137,7 @@ def test_who_meets_a_node_that_does_not_encrypt_reads_one_sentence(tmp_path):
         url = f"127.0.0.1:{plain.getsockname()[1]}"
         command = ["--credentials", tmp_path / "secure/admin.toml", "--url", url, "health"]
         done = subprocess.run(
-            [sys.executable, "-m", "statehouse_sdk.cli", *command],
+            [sys.executable, "-m", "statehouse.cli", *command],
             capture_output=True,
             text=True,
             check=False,
@@ -270,7 +270,7 @@ def _seconds(arguments: list[str]) -> float:
     """Of processor time: what the start costs, whatever else the machine does meanwhile."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(
-        [sys.executable, "-m", "statehouse_sdk.cli", *arguments], check=True, capture_output=True
+        [sys.executable, "-m", "statehouse.cli", *arguments], check=True, capture_output=True
     )
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
@@ -278,7 +278,7 @@ def _seconds(arguments: list[str]) -> float:
 
 def test_help_loads_neither_rich_nor_the_client_nor_the_server():
     program = (
-        "import sys; from statehouse_sdk.cli.main import run; run(['--help']);"
+        "import sys; from statehouse.cli.main import run; run(['--help']);"
         "print(sorted({'rich', 'grpc', 'rocksdict', 'pysyncobj', 'statehouse'} & set(sys.modules)))"
     )
     done = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True)
@@ -286,7 +286,7 @@ def test_help_loads_neither_rich_nor_the_client_nor_the_server():
 
 
 def test_a_reader_that_leaves_is_no_error_message():
-    program = "from statehouse_sdk.cli.main import *; import click\n"
+    program = "from statehouse.cli.main import *; import click\n"
     program += "@click.command()\ndef much():\n    for _ in range(100_000): click.echo('x' * 80)\n"
     program += "LazyGroup.get_command = lambda *_: much\nsys.exit(run(['much']))"
     done = subprocess.run(
@@ -304,7 +304,7 @@ def test_an_error_without_words_is_still_told(ctl, fake):
 
 
 def test_who_has_closed_the_output_gets_no_traceback():
-    command = [sys.executable, "-m", "statehouse_sdk.cli", "doctor"]
+    command = [sys.executable, "-m", "statehouse.cli", "doctor"]
     done = subprocess.run(
         ["bash", "-c", '"$@" >&-', "-", *command], capture_output=True, check=False
     )

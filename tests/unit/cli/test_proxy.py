@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statehouse_sdk.cli.main import run
+from statehouse.cli.main import run
 
 
 def test_a_token_of_the_environment_counts(monkeypatch, tmp_path):
@@ -15,7 +15,7 @@ def test_a_token_of_the_environment_counts(monkeypatch, tmp_path):
         async def serve(self, path):
             pass
 
-    monkeypatch.setattr("statehouse_sdk.transport.proxy.Proxy", Proxy)
+    monkeypatch.setattr("statehouse._transport.proxy.Proxy", Proxy)
     monkeypatch.setenv("STATEHOUSE_TOKEN", "sh_1_secret")
     monkeypatch.setenv("STATEHOUSE_CA", "-----BEGIN CERTIFICATE-----")
     assert run(["proxy", "--socket", str(tmp_path / "v1.sock")]) == 0

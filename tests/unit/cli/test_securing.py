@@ -14,14 +14,15 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from statehouse._ca import Authority
+from statehouse._sync.client import Statehouse
+from statehouse._x509 import end_of
+from statehouse.cli import cert
+from statehouse.cli.main import cli
+from statehouse.errors import InvalidRequestError
 from statehouse_cluster.network.certificates import NodeCertificates, rehearse_handshake
-from statehouse_proto.authority import Authority
-from statehouse_proto.certificates import end_of
-from statehouse_sdk import config
-from statehouse_sdk.cli import securing
-from statehouse_sdk.cli.main import cli
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.errors import InvalidRequestError
+
+from statehouse import config
 
 
 @pytest.fixture
@@ -95,7 +96,7 @@ def test_nodes_and_users_are_added_and_renewed(secure, tmp_path):
 def test_nothing_counts_for_longer_than_its_authority(secure, tmp_path, monkeypatch):
     secure("init", "n1=10.0.0.1")
     assert "with their authority" not in secure("renew")
-    monkeypatch.setattr(securing, "_now", lambda: datetime.now(UTC) + timedelta(days=3500))
+    monkeypatch.setattr(cert, "_now", lambda: datetime.now(UTC) + timedelta(days=3500))
     assert "these end with their authority on 20" in secure("renew")
     ends = {end_of((tmp_path / "secure" / file).read_bytes()) for file in ("ca.crt", "n1/node.crt")}
     assert len(ends) == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.models.state import Snapshot
+from statehouse.models.state import Snapshot
 
 from tests.unit.cli.fake_client import FakeClient
 

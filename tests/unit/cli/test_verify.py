@@ -7,8 +7,8 @@ import json
 from dataclasses import replace
 
 import pytest
-from statehouse_sdk.cli import history_file
-from statehouse_sdk.models.events import (
+from statehouse.cli import history_file
+from statehouse.models.events import (
     ForkMark,
     LabelMark,
     Metadata,
@@ -16,7 +16,7 @@ from statehouse_sdk.models.events import (
     Proof,
     ReplayEvent,
 )
-from statehouse_sdk.models.history import Head
+from statehouse.models.history import Head
 
 from tests.unit.cli.fake_history import FIRST_COMMIT_AT
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_sdk.errors import OutcomeUnknownError
+from statehouse.errors import OutcomeUnknownError
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,9 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from statehouse_console.live import Live, moved_since
-from statehouse_sdk import Operation, ReplayEvent, StatehouseError
+from statehouse.console.live import Live, moved_since
+
+from statehouse import Operation, ReplayEvent, StatehouseError
 
 WELL = "3 of 3 nodes, n1 leads", True
 
@@ -31,7 +32,7 @@ class Cluster:
 
 async def heard(cluster, commits, monkeypatch):
     """The messages until all commits were told, and the live stream."""
-    monkeypatch.setattr("statehouse_console.live.RETRY_S", 0.01)
+    monkeypatch.setattr("statehouse.console.live.RETRY_S", 0.01)
     live, sums, messages = Live(cluster, "default"), {}, []
     stream = live.messages(lambda: WELL)
     async for message in stream:
@@ -71,7 +72,7 @@ def test_what_moved_before_anybody_listened_is_told(monkeypatch):
     cluster = Cluster(6)
     cluster.starts.append(0)  # this stream does not break
     assert asyncio.run(moved_since(cluster, "default", 3)) == {"a": 2, "b": 1}
-    monkeypatch.setattr("statehouse_console.live.COUNTED_MAX", 2)
+    monkeypatch.setattr("statehouse.console.live.COUNTED_MAX", 2)
     assert asyncio.run(moved_since(cluster, "default", 3)) == {"*": 1}
 
 

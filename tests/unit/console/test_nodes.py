@@ -1,8 +1,9 @@
 import asyncio
 from types import SimpleNamespace
 
-from statehouse_console.nodes import Nodes
-from statehouse_sdk import StatehouseError
+from statehouse.console.nodes import Nodes
+
+from statehouse import StatehouseError
 
 
 class Cluster:

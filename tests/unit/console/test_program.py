@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_console.program import Settings, run
-from statehouse_sdk import InvalidRequestError
+from statehouse.console.server import Settings, run
+
+from statehouse import InvalidRequestError
 
 SETTINGS = {
     "host": "127.0.0.1",

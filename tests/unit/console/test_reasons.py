@@ -1,7 +1,8 @@
 from datetime import UTC, datetime
 
-from statehouse_console.reasons import reasons
-from statehouse_sdk import ExplainedCommit, Explanation, Metadata, Read
+from statehouse.console.provenance import reasons
+
+from statehouse import ExplainedCommit, Explanation, Metadata, Read
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 

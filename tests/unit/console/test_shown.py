@@ -1,12 +1,13 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse_console import shown
-from statehouse_sdk import ABSENT, Metadata, Operation, Preview, ReplayEvent
+from statehouse.console import formatting
+
+from statehouse import ABSENT, Metadata, Operation, Preview, ReplayEvent
 
 
 def test_a_value_becomes_one_line_with_quiet_names():
-    told = shown.line({"limit": 100, "open": True, "tags": ["a", None], "more": {"x": 1.5}})
+    told = formatting.line({"limit": 100, "open": True, "tags": ["a", None], "more": {"x": 1.5}})
     assert told.striptags() == '{limit: 100, open: true, tags: ["a", null], more: {x: 1.5}}'
     assert "<i>limit: </i>100" in told
 
@@ -14,28 +15,28 @@ def test_a_value_becomes_one_line_with_quiet_names():
 def test_nothing_in_a_value_becomes_markup():
     hostile = "<script>alert(1)</script></pre>"
     for value in (hostile, {hostile: hostile}, [hostile], Preview(hostile, 9999)):
-        assert "<script" not in shown.line(value)
-        assert "</pre" not in shown.line(value)
+        assert "<script" not in formatting.line(value)
+        assert "</pre" not in formatting.line(value)
 
 
 def test_a_long_value_is_cut():
-    assert len(shown.line("x" * 1_000_000, 50)) < 60
-    assert len(shown.line(list(range(100_000)), 50)) < 70
+    assert len(formatting.line("x" * 1_000_000, 50)) < 60
+    assert len(formatting.line(list(range(100_000)), 50)) < 70
     deep: list = []
     for _ in range(500):
         deep = [deep]
-    assert shown.line(deep, 20) == "[" * 20 + "…"
+    assert formatting.line(deep, 20) == "[" * 20 + "…"
 
 
 def test_a_cut_is_told_once():
-    assert shown.line({"said": "x" * 500, "and": "more"}).count("…") == 1
+    assert formatting.line({"said": "x" * 500, "and": "more"}).count("…") == 1
 
 
 def test_bytes_and_nothing_are_told_in_words():
-    assert shown.line(b"\0" * 700_000).striptags() == "700 kB of bytes"
-    assert shown.line(Preview(b"\0", 1_500_000)).striptags() == "1.5 MB of bytes"
-    assert shown.line(ABSENT).striptags() == "nothing"
-    assert shown.line(None) == "null"
+    assert formatting.line(b"\0" * 700_000).striptags() == "700 kB of bytes"
+    assert formatting.line(Preview(b"\0", 1_500_000)).striptags() == "1.5 MB of bytes"
+    assert formatting.line(ABSENT).striptags() == "nothing"
+    assert formatting.line(None) == "null"
 
 
 @pytest.mark.parametrize(
@@ -43,30 +44,35 @@ def test_bytes_and_nothing_are_told_in_words():
     [(0.02, "20 ms"), (45, "45 s"), (119, "1 min"), (7300, "2 h"), (200_000, "2 d"), (-5, "0 ms")],
 )
 def test_spans_are_short(seconds, told):
-    assert shown.span(seconds) == told
+    assert formatting.span(seconds) == told
 
 
 def test_a_time_of_another_day_names_the_day():
     now = datetime(2026, 3, 2, 12, 0, tzinfo=UTC)
-    assert ">11:59:00</time>" in shown.clock(now - timedelta(minutes=1), now)
-    assert ">1 Mar 12:00</time>" in shown.clock(now - timedelta(days=1), now)
-    assert ">3 h ago</time>" in shown.ago(now - timedelta(hours=3), now)
+    assert ">11:59:00</time>" in formatting.clock(now - timedelta(minutes=1), now)
+    assert ">1 Mar 12:00</time>" in formatting.clock(now - timedelta(days=1), now)
+    assert ">3 h ago</time>" in formatting.ago(now - timedelta(hours=3), now)
 
 
 def test_a_commit_without_a_reason_says_what_it_did():
     writes = [Operation("plan", 1, 1), Operation("step", 2, 1)]
-    assert shown.headline(ReplayEvent("t", 1, writes)) == "wrote plan and 1 more"
-    assert shown.headline(ReplayEvent("t", 1, [Operation("plan", None, 2, True)])) == "deleted plan"
-    assert shown.headline(ReplayEvent("t", 1, writes, metadata=Metadata(reason="why"))) == "why"
+    assert formatting.headline(ReplayEvent("t", 1, writes)) == "wrote plan and 1 more"
+    assert (
+        formatting.headline(ReplayEvent("t", 1, [Operation("plan", None, 2, True)]))
+        == "deleted plan"
+    )
+    assert (
+        formatting.headline(ReplayEvent("t", 1, writes, metadata=Metadata(reason="why"))) == "why"
+    )
 
 
 def test_only_a_trace_id_gets_into_the_address_of_a_trace():
     trace_id = "0af7651916cd43dd8448eb211c80319c"
-    assert shown.trace_id(f"00-{trace_id}-b7ad6b7169203331-01") == trace_id
-    assert shown.trace_id("00-../../evil-b7ad6b7169203331-01") == ""
+    assert formatting.trace_id(f"00-{trace_id}-b7ad6b7169203331-01") == trace_id
+    assert formatting.trace_id("00-../../evil-b7ad6b7169203331-01") == ""
 
 
 def test_marks_that_turn_or_hide_text_are_spelt_out_but_lead_on():
     page = '<a href="/?id=a\u202eb">limit\u202e0001</a> a\u200bb \u05e9\u05dc\u05d5\u05dd'
     told = '<a href="/?id=a\u202eb">limit\\u202e0001</a> a\\u200bb \u05e9\u05dc\u05d5\u05dd'
-    assert shown.visible(page) == told
+    assert formatting.visible(page) == told

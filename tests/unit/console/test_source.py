@@ -3,11 +3,11 @@ from __future__ import annotations
 import asyncio
 import time
 
-from statehouse_console.source import open_source
-from statehouse_sdk import AsyncStatehouse
+from statehouse.console.queries import open_source
+from statehouse_server.core import limits
+from statehouse_server.node import retention
 
-from statehouse.core import limits
-from statehouse.node import retention
+from statehouse import AsyncStatehouse
 from tests.helpers.served_node import rule, run, serving
 
 

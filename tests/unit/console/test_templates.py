@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
-import statehouse_console
+import statehouse.console
 
-TEMPLATES = sorted((Path(statehouse_console.__file__).parent / "templates").glob("*.html"))
+TEMPLATES = sorted((Path(statehouse.console.__file__).parent / "templates").glob("*.html"))
 FORBIDDEN = {
     r"\|\s*safe\b|autoescape": "all text is escaped",
     r"\sstyle=|<style": "the policy for contents forbids styles in pages",

@@ -1,7 +1,8 @@
 from datetime import UTC, datetime, timedelta
 
-from statehouse_console.timeline import COLUMNS, STRETCHES_MAX, bars_path, stretches, timeline
-from statehouse_sdk import Activity
+from statehouse.console.timeline import COLUMNS, STRETCHES_MAX, bars_path, stretches, timeline
+
+from statehouse import Activity
 
 START = datetime(2026, 3, 2, tzinfo=UTC)
 

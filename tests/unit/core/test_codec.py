@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
-
-from statehouse.core import codec
-from statehouse.core.codec import (
+from statehouse_server.core import codec
+from statehouse_server.core.codec import (
     GENESIS,
     CodecError,
     Group,
@@ -23,7 +22,7 @@ from statehouse.core.codec import (
     fingerprint,
     value_digest,
 )
-from statehouse.core.model import (
+from statehouse_server.core.model import (
     Committed,
     Conflict,
     EventBody,

@@ -3,10 +3,9 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-from statehouse.core import keys
-from statehouse.core.errors import InvariantViolation
-from statehouse.core.keys import Table
+from statehouse_server.core import keys
+from statehouse_server.core.errors import InvariantViolation
+from statehouse_server.core.keys import Table
 
 awkward = st.text(st.sampled_from("\x00\x01\xffa:/é\U0001f600"), max_size=4)
 names = st.tuples(awkward, awkward, awkward)

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 from statehouse_cluster import interfaces
-
-from statehouse.core import levels, limits
-from statehouse.core.marks import access
-from statehouse.core.model import Action, Kind, Operation, Transaction
+from statehouse_server.core import feature_levels, limits
+from statehouse_server.core.model import Action, Kind, Operation, Transaction
+from statehouse_server.core.system_records import access
 
 APPLY = Path(limits.__file__).parent / "apply"
 
@@ -38,25 +37,25 @@ def transaction(*actions):
     ("actions", "level"), [((), 1), ((0, 0), 1), ((0, Action.ADD), 2), ((Action.CREATE,), 2)]
 )
 def test_a_transaction_needs_the_level_of_its_latest_action(actions, level):
-    assert levels.needed_by(transaction(*actions)) == level
+    assert feature_levels.needed_by(transaction(*actions)) == level
 
 
 def test_users_and_roles_need_a_level_of_their_own():
     made = transaction(0)
     operation = access.operation_of(access.User("ada", ("admin",)))
     made = structs.replace(made, operations=(operation,))
-    assert levels.needed_by(made) == levels.ACCESS_LEVEL == 3
+    assert feature_levels.needed_by(made) == feature_levels.ACCESS_LEVEL == 3
     for later in (access.Role("r", quota=access.Quota(1)), access.Ban(owner="user/ada")):
         made = structs.replace(made, operations=(access.operation_of(later),))
-        assert levels.needed_by(made) == levels.QUOTA_LEVEL == 4
+        assert feature_levels.needed_by(made) == feature_levels.QUOTA_LEVEL == 4
 
 
 def test_every_action_of_a_request_has_a_level():
-    assert set(levels.ACTION_LEVELS) == set(Action) - {Action.EXPIRE}
+    assert set(feature_levels.ACTION_LEVELS) == set(Action) - {Action.EXPIRE}
 
 
 def test_consensus_and_the_engine_agree_on_the_first_level():
-    assert levels.LEVEL_MIN == interfaces.LEVEL_MIN <= levels.FEATURE_LEVEL
+    assert feature_levels.LEVEL_MIN == interfaces.LEVEL_MIN <= feature_levels.FEATURE_LEVEL
 
 
 def test_limits_that_decide_change_with_a_level_only():
@@ -68,4 +67,4 @@ def test_limits_that_decide_change_with_a_level_only():
         and isinstance(node.value, ast.Name)
         and node.value.id == "limits"
     }
-    assert {name: getattr(limits, name) for name in used} == LIMITS[levels.FEATURE_LEVEL]
+    assert {name: getattr(limits, name) for name in used} == LIMITS[feature_levels.FEATURE_LEVEL]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
+from statehouse_server.core import limits, system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed, Expectation, Kind, Metadata, Operation
+from statehouse_server.core.system_records import CURSORS, FORK, LABEL, Cursor, Fork, Label
 
-from statehouse.core import limits, marks
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table
-from statehouse.core.marks import CURSORS, FORK, LABEL, Cursor, Fork, Label
-from statehouse.core.model import Committed, Expectation, Kind, Metadata, Operation
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     Writer,
@@ -38,9 +38,9 @@ MARKS = [
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_a_mark_is_read_as_it_was_recorded(one):
     made = mark(one)
-    assert marks.mark_of(made.agent_id, made.key, made.kind, made.value) == one
-    assert marks.is_mark(made.agent_id, made.key)
-    assert marks.fault_of(transaction(made, sequence=1)) is None
+    assert system_records.mark_of(made.agent_id, made.key, made.kind, made.value) == one
+    assert system_records.is_mark(made.agent_id, made.key)
+    assert system_records.fault_of(transaction(made, sequence=1)) is None
 
 
 def test_what_is_deleted_is_a_tombstone():
@@ -54,14 +54,14 @@ def test_a_cursor_belongs_to_the_namespace():
 
 def test_names_that_clients_may_give_are_no_marks():
     for name in ("k", "a\x00b", "\x01", "label", "fork"):
-        assert not marks.is_mark("a", name)
-        assert not marks.is_mark(name, "k")
-        assert not marks.has_marks(transaction(write(name), sequence=1))
+        assert not system_records.is_mark("a", name)
+        assert not system_records.is_mark(name, "k")
+        assert not system_records.has_marks(transaction(write(name), sequence=1))
 
 
 def test_marks_are_found_among_others():
-    assert marks.has_marks(transaction(write("k"), mark(Label("l", 1)), sequence=1))
-    assert marks.has_marks(transaction(write("k"), mark(Cursor("c", 1)), sequence=1))
+    assert system_records.has_marks(transaction(write("k"), mark(Label("l", 1)), sequence=1))
+    assert system_records.has_marks(transaction(write("k"), mark(Cursor("c", 1)), sequence=1))
 
 
 JSON = Kind.JSON.value
@@ -89,20 +89,20 @@ ODD = [
 @pytest.mark.parametrize(("made", "says"), ODD, ids=repr)
 def test_what_has_another_form_is_a_fault(made, says):
     with pytest.raises(ValueError, match=says):
-        marks.mark_of(made.agent_id, made.key, made.kind, made.value)
-    assert says in marks.fault_of(transaction(write("k"), made, sequence=1))
+        system_records.mark_of(made.agent_id, made.key, made.kind, made.value)
+    assert says in system_records.fault_of(transaction(write("k"), made, sequence=1))
 
 
 def test_a_fork_comes_alone():
     both = transaction(mark(Fork("a", 1), agent="f"), write("k", agent="f"), sequence=1)
-    assert "commit it alone" in marks.fault_of(both)
+    assert "commit it alone" in system_records.fault_of(both)
 
 
 def test_people_see_no_control_characters():
     for one, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
-        assert marks.display_name("a", mark(one).key) == words
-    assert marks.display_name(CURSORS, "c") == "cursor c"
-    assert marks.display_name("a", "k") == "k"
+        assert system_records.display_name("a", mark(one).key) == words
+    assert system_records.display_name(CURSORS, "c") == "cursor c"
+    assert system_records.display_name("a", "k") == "k"
 
 
 # -- Which marks may be set when
@@ -190,7 +190,7 @@ class TestLabels:
 
     def test_one_may_name_the_commit_that_sets_it(self, store, writer):
         apply(store, writer.submit(write("k", agent="other")))
-        here = mark(Label("l", marks.OWN_COMMIT))
+        here = mark(Label("l", system_records.OWN_COMMIT))
         first = writer.submit(here, write("k"), append("k/"))
         (made,) = apply(store, first)
         assert store.view().label("default", "a", "l") == made.commit_ts == 2
@@ -203,7 +203,7 @@ class TestLabels:
     def test_at_an_earlier_level_its_own_commit_is_a_future_one_as_earlier_releases_say(
         self, store, writer
     ):
-        submission = writer.submit(mark(Label("l", marks.OWN_COMMIT)), write("k"))
+        submission = writer.submit(mark(Label("l", system_records.OWN_COMMIT)), write("k"))
         ((answer,),) = store.apply(structs.replace(group(submission), level=2))
         assert Reason(answer.reason) is Reason.FUTURE_POINT
         # They keep a receipt, and members must keep the same.

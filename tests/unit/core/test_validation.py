@@ -4,11 +4,11 @@ import time
 
 import pytest
 from msgspec import structs
+from statehouse_server.core import limits, validation
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Kind, Metadata, Operation, Precondition, Submission
+from statehouse_server.core.system_records import Cursor, Fork, Label
 
-from statehouse.core import limits, validation
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.marks import Cursor, Fork, Label
-from statehouse.core.model import Kind, Metadata, Operation, Precondition, Submission
 from tests.oracle.writing import mark, transaction, version_is, write
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from packaging.requirements import Requirement
-from statehouse_sdk.cli.main import cli
-
-from statehouse import commands, config
+from statehouse.cli.main import cli
+from statehouse_server import cli as commands
+from statehouse_server import config
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CLIENT_VARIABLES = {"STATEHOUSE_CREDENTIALS"}

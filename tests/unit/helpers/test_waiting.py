@@ -1,7 +1,7 @@
 """The wait of all other tests neither gives up early nor hides what went wrong."""
 
 import pytest
-from statehouse_sdk.errors import NoLeaderError
+from statehouse.errors import NoLeaderError
 
 from tests.helpers.waiting import eventually
 

@@ -9,7 +9,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse_integrations.clients import Clients, KeptHead, verifying
+from statehouse.integrations.clients import Clients, KeptHead, verifying
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse, Transaction
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from statehouse_integrations.clients import arun, run
-from statehouse_integrations.deletion import (
+from statehouse.integrations.clients import arun, run
+from statehouse.integrations.deletion import (
     delete_agent,
     erase_values,
     finish_erasures,

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+from statehouse_server.node.checkpoint import list_copies, remove_copies
 
-from statehouse.node.copying import list_copies, remove_copies
 from tests.helpers.served_node import end_of, run, serving
 
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 from statehouse_cluster.interfaces import Member, MemberStatus, Role, Status
-
-from statehouse.core import limits
-from statehouse.node.disk import reserve_bytes_of, shortage_of
+from statehouse_server.core import limits
+from statehouse_server.node.disk import reserve_bytes_of, shortage_of
 
 
 def status(full, silent=(), names=("n1", "n2", "n3")):

@@ -5,12 +5,12 @@ import time
 
 import pytest
 from statehouse_proto.v2 import common_pb2
+from statehouse_server.core.apply.timers import LeaseRow
+from statehouse_server.core.keys import latest_key
+from statehouse_server.core.model import Ending
+from statehouse_server.core.system_records import LEASE
+from statehouse_server.node.expiry import LeaseClock, clock_fault, excess_us
 
-from statehouse.core.apply.timers import LeaseRow
-from statehouse.core.keys import latest_key
-from statehouse.core.marks import LEASE
-from statehouse.core.model import Ending
-from statehouse.node.endings import LeaseClock, clock_fault, excess_us
 from tests.helpers.served_node import operation, run, serving
 
 VOTERS = ("n1", "n2", "n3")

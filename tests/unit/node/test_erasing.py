@@ -10,14 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.keys import Table
+from statehouse_server.core.system_records import Erasure
+from statehouse_server.node.erasure import Erasing
+from statehouse_server.node.waiting import start_work
+from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.state_store import StateStore
 
-from statehouse.core.keys import Table
-from statehouse.core.marks import Erasure
-from statehouse.node.erasing import Erasing
-from statehouse.node.waiting import start_work
-from statehouse.storage.compaction import CompactionError, NotEnoughSpaceError
-from statehouse.storage.database import Database
-from statehouse.storage.state_store import StateStore
 from tests.helpers.waiting import eventually
 from tests.oracle.writing import START_US, Writer, mark, write
 
@@ -34,7 +34,7 @@ def test_a_copy_that_arrives_while_files_are_cleared_is_cleared_too(tmp_path):
 
 def test_a_disk_is_not_called_clear_while_readers_keep_old_files(tmp_path, monkeypatch):
     """One reads from a database that was replaced, the other one began before the erasure."""
-    monkeypatch.setattr("statehouse.storage.table_rows.YIELD_AFTER_ROWS", 1)
+    monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     secret, writer = b"secret-of-a-person", Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
 

@@ -21,10 +21,15 @@ from statehouse_cluster.raft.configuration import (
     encode_change,
 )
 from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP
+from statehouse_server.node.disk import NodeFiles
+from statehouse_server.recovery import force_new_cluster
+from statehouse_server.recovery.force_new_cluster import (
+    RecoveryRefused,
+    check_lost,
+    examine,
+    make_cluster,
+)
 
-from statehouse.node import new_cluster
-from statehouse.node.disk import NodeFiles
-from statehouse.node.new_cluster import RecoveryRefused, check_lost, examine, make_cluster
 from tests.oracle.writing import START_US, Writer, write
 
 NOWHERE = "127.0.0.1:1"
@@ -138,7 +143,7 @@ def test_what_is_not_safe_is_refused_in_words(tmp_path, monkeypatch):
 
 def test_a_cluster_that_cannot_be_asked_does_not_count_as_lost(monkeypatch):
     """As when its nodes want certificates, and nobody gave them."""
-    monkeypatch.setattr(new_cluster, "_PROBE_S", 0.2)
+    monkeypatch.setattr(force_new_cluster, "_PROBE_S", 0.2)
     identity = SimpleNamespace(cluster_id="old", name="n1")
     with socket.create_server(("127.0.0.1", 0)) as n2, socket.create_server(("127.0.0.1", 0)) as n3:
         there = [f"127.0.0.1:{one.getsockname()[1]}" for one in (n2, n3)]
@@ -157,7 +162,7 @@ def test_a_cluster_that_cannot_be_asked_does_not_count_as_lost(monkeypatch):
 
 def test_whoever_recovers_a_second_disk_hears_of_the_cluster_made_of_the_first(monkeypatch):
     reply = SimpleNamespace(uuid="other", state="member", cluster_id="new")
-    monkeypatch.setattr(new_cluster, "probe", lambda *_: reply)
+    monkeypatch.setattr(force_new_cluster, "probe", lambda *_: reply)
     survivor = SimpleNamespace(
         identity=SimpleNamespace(cluster_id="old", name="n2"),
         members=[Member("n1", "a", NOWHERE, ""), Member("n2", "b", "", "")],

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 from statehouse_cluster.disk.identity import DirectoryInUse
 from statehouse_cluster.interfaces import MembershipBusy, OutcomeUnknown, Overloaded, Role
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Kind, Operation, Submission, Transaction
+from statehouse_server.node import node as node_module
+from statehouse_server.node import waiting
+from statehouse_server.node.disk import NodeFiles
+from statehouse_server.status import Phase
 
-from statehouse.core import codec
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.model import Kind, Operation, Submission, Transaction
-from statehouse.lifecycle import Phase
-from statehouse.node import node as node_module
-from statehouse.node import waiting
-from statehouse.node.disk import NodeFiles
 from tests.helpers.served_node import run, serving
 
 
@@ -106,7 +106,7 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as served:
             leader = served.consensus.status().leader
-            with caplog.at_level("INFO", logger="statehouse.node"):
+            with caplog.at_level("INFO", logger="statehouse_server.node"):
                 for term in (2, 3, 3):
                     served.consensus.tell(role=Role.CANDIDATE, leader=None, term=term, ready=False)
                     await asyncio.sleep(0)

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core import limits
+from statehouse_server.core.apply.retention.watermarks import TRIM
+from statehouse_server.core.system_records import Rule
+from statehouse_server.node.reclaiming import Reclaiming, is_due
+from statehouse_server.storage.compaction import CompactionError
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.state_store import StateStore
 
-from statehouse.core import limits
-from statehouse.core.apply.forgetting.trimmed import TRIM
-from statehouse.core.marks import Rule
-from statehouse.node.reclaiming import Reclaiming, is_due
-from statehouse.storage.compaction import CompactionError
-from statehouse.storage.database import Database
-from statehouse.storage.state_store import StateStore
 from tests.oracle.writing import START_US, Writer, mark, write
 
 MIB = 1024 * 1024

@@ -7,24 +7,24 @@ import shutil
 from datetime import UTC, datetime
 
 import pytest
+from statehouse._backup_format import BackupRefused
 from statehouse_cluster.disk.identity import DataDirectory, IdentityRefused
 from statehouse_cluster.interfaces import Entry, Position
-from statehouse_proto import backup_file
-from statehouse_proto.backup_file import BackupRefused
+from statehouse_server.core import system_records
+from statehouse_server.core.apply.retention.watermarks import is_trimmed, trimmed_record
+from statehouse_server.core.codec import STORE_FORMAT, Origin
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.keys import Table, latest_key, record_key
+from statehouse_server.node.disk import NodeFiles
+from statehouse_server.recovery import restore as restoring
+from statehouse_server.recovery.force_new_cluster import RecoveryRefused, make_cluster
+from statehouse_server.recovery.repeat_erasures import PastErasure, read_list
+from statehouse_server.recovery.restore import restore
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreRefused
 
 from statehouse import Erased
-from statehouse.core import marks
-from statehouse.core.apply.forgetting.trimmed import is_trimmed, trimmed_record
-from statehouse.core.codec import STORE_FORMAT, Origin
-from statehouse.core.keys import Table, latest_key, record_key
-from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.node import restoring
-from statehouse.node.disk import NodeFiles
-from statehouse.node.erasing_again import PastErasure, read_list
-from statehouse.node.new_cluster import RecoveryRefused, make_cluster
-from statehouse.node.restoring import restore
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreRefused
+from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, group, mark, write
@@ -45,7 +45,7 @@ def make_store(folder, *commits):
 
 @pytest.fixture
 def backup(tmp_path):
-    lease = mark(marks.Lease("writer", "me", 10_000_000))
+    lease = mark(system_records.Lease("writer", "me", 10_000_000))
     store = make_store(tmp_path, write("k", b"1"), write("k", b"2"), lease)
     yield back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
@@ -210,7 +210,7 @@ def test_what_is_lost_after_a_restore_is_not_taken_for_trimmed(tmp_path, at):
     """Also where it ends before the rule that had trimmed what came before."""
     store, writer = OnRocksDB(tmp_path), Writer()
     operations = [write("beat"), write("beat"), write("goal", b"1"), write("goal", b"2")]
-    rule = mark(marks.Rule("", "beat", versions=1))
+    rule = mark(system_records.Rule("", "beat", versions=1))
     for day, operation in enumerate((*operations, rule, write("now"))):
         store.commit(writer.submit(operation), at_us=START_US + day * DAY_US)
     for _ in range(2):
@@ -254,7 +254,7 @@ def test_a_list_that_cannot_be_read_is_refused(tmp_path, text, fault):
 
 
 def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path):
-    commits = write("k"), mark(marks.Fork("a", 1), agent="f"), write("own", agent="f")
+    commits = write("k"), mark(system_records.Fork("a", 1), agent="f"), write("own", agent="f")
     store = make_store(tmp_path, *commits)
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()

@@ -7,12 +7,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from statehouse_server.core import codec, limits
+from statehouse_server.core.apply.retention.watermarks import Sweep
+from statehouse_server.core.model import Committed
+from statehouse_server.core.system_records import Rule
+from statehouse_server.node import reclaiming, retention
 
-from statehouse.core import codec, limits
-from statehouse.core.apply.forgetting.trimmed import Sweep
-from statehouse.core.marks import Rule
-from statehouse.core.model import Committed
-from statehouse.node import reclaiming, retention
 from tests.helpers.served_node import Refusal, cursor, label, rule, serving
 from tests.oracle.writing import Writer, mark, write
 

@@ -5,10 +5,9 @@ import threading
 
 import pytest
 from statehouse_cluster.interfaces import NotLeader, Outcome
-
-from statehouse.core import limits
-from statehouse.node.monitoring.counts import Counts, Histogram
-from statehouse.node.waiting import Barriers, CommitsUnderWay, Notifier, NotifyingMachine
+from statehouse_server.core import limits
+from statehouse_server.node.monitoring.counters import Counts, Histogram
+from statehouse_server.node.waiting import Barriers, CommitsUnderWay, Notifier, NotifyingMachine
 
 
 def test_a_waiter_whose_condition_holds_does_not_wait():

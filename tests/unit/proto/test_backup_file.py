@@ -9,8 +9,9 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from statehouse_proto import backup_file
-from statehouse_proto.backup_file import BackupRefused, Manifest, Reader, Writer, resume
+from statehouse._backup_format import BackupRefused, Manifest, Reader, Writer, resume
+
+from statehouse import _backup_format as backup_file
 
 FACTS = {
     "cluster_id": "c",

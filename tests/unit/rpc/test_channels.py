@@ -5,9 +5,9 @@ from __future__ import annotations
 import grpc
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2
+from statehouse_server.rpc.backpressure import sockets
+from statehouse_server.rpc.channels import Channels, server_credentials
 
-from statehouse.rpc.channels import Channels, server_credentials
-from statehouse.rpc.flow import sockets
 from tests.helpers.certificates import Authority
 from tests.helpers.served_node import run
 

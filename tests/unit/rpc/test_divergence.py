@@ -8,10 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_proto.v2 import cluster_pb2, history_pb2
-
-from statehouse.core.errors import Failure, Reason
-from statehouse.lifecycle import Phase
-from statehouse.rpc.divergence import (
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.rpc.divergence import (
     DOUBTS_MAX,
     DivergenceCheck,
     PeerChain,
@@ -19,6 +17,7 @@ from statehouse.rpc.divergence import (
     divergence_of,
     judge,
 )
+from statehouse_server.status import Phase
 
 
 def chain(commit_ts, branch=b"good"):

@@ -7,10 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
-
-from statehouse.core.errors import Failure, Reason
-from statehouse.node.monitoring.counts import Counts
-from statehouse.rpc.handlers import Handlers
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.node.monitoring.counters import Counts
+from statehouse_server.rpc.handlers import Handlers
 
 
 def test_who_is_beyond_a_quota_hears_it_only_when_something_is_left():

@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack
 
 import grpc
 import pytest
+from statehouse_server import process
+from statehouse_server.core import limits
 
-from statehouse import process
-from statehouse.core import limits
 from tests.helpers.served_node import run, serving
 
 

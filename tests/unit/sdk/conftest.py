@@ -7,8 +7,8 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.session.retry import RetryState
+from statehouse._session.retry import RetryState
+from statehouse._sync.client import Statehouse
 
 from tests.fakes.fake_cluster import FakeCluster
 from tests.helpers.on_a_loop import OnALoop

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+from statehouse._transport import aio_exchange as exchange_module
+from statehouse._transport.aio_exchange import AsyncExchange
+from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse.limits import MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.limits import MESSAGE_BYTES_MAX
-from statehouse_sdk.transport import aio_exchange as exchange_module
-from statehouse_sdk.transport.aio_exchange import AsyncExchange
-from statehouse_sdk.transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 
 _END = object()
 

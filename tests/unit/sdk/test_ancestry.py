@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_sdk.models.ancestry import (
+from statehouse.models.ancestry import (
     ALL_KEYS,
     Ancestry,
     KeyRange,
@@ -18,7 +18,7 @@ from statehouse_sdk.models.ancestry import (
     part_of_label,
     uniform_ranges,
 )
-from statehouse_sdk.models.history import ForkPoint, Label, Lineage
+from statehouse.models.history import ForkPoint, Label, Lineage
 
 THEN = datetime(2026, 1, 1, tzinfo=UTC)
 texts = st.text(st.sampled_from("ab~\U0010ffff\ud7ff"), max_size=3)

@@ -8,11 +8,12 @@ import sys
 from unittest import mock
 
 import pytest
-from statehouse_proto.v2 import common_pb2 as common
-from statehouse_sdk.calls import reads
-from statehouse_sdk.client._async.client import AsyncStatehouse
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.errors import (
+from statehouse._async.client import AsyncStatehouse
+from statehouse._calls import reads
+from statehouse._session.retry import RetryState
+from statehouse._sync.client import Statehouse
+from statehouse._transport import framing
+from statehouse.errors import (
     ConflictError,
     InvalidRequestError,
     OutcomeUnknownError,
@@ -21,9 +22,8 @@ from statehouse_sdk.errors import (
     TransactionFinishedError,
     UnavailableError,
 )
-from statehouse_sdk.models.state import StateResult
-from statehouse_sdk.session.retry import RetryState
-from statehouse_sdk.transport import framing
+from statehouse.models.state import StateResult
+from statehouse_proto.v2 import common_pb2 as common
 
 from tests.fakes.fake_cluster import Refuse, Stall
 

@@ -8,15 +8,15 @@ from queue import SimpleQueue
 
 import grpc
 import pytest
+from statehouse._session.retry import RetryState
+from statehouse._sync.client import Statehouse
+from statehouse._transport import blocking_exchange as exchange_module
+from statehouse._transport.blocking_exchange import Exchange
+from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse.errors import ConflictError, OutcomeUnknownError, StatehouseError
+from statehouse.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.errors import ConflictError, OutcomeUnknownError, StatehouseError
-from statehouse_sdk.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
-from statehouse_sdk.session.retry import RetryState
-from statehouse_sdk.transport import blocking_exchange as exchange_module
-from statehouse_sdk.transport.blocking_exchange import Exchange
-from statehouse_sdk.transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 
 from tests.fakes.fake_cluster import Break, LoseAnswer, Refuse, Stall
 
@@ -420,6 +420,6 @@ class TestANodeWithoutExchanges:
 
 
 def test_the_limits_of_both_sides_are_the_same():
-    from statehouse.core import limits
+    from statehouse_server.core import limits
 
     assert limits.EXCHANGE_CALLS_MAX == EXCHANGE_CALLS_MAX

@@ -12,12 +12,12 @@ import time
 from threading import Thread
 
 import pytest
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.config import Credentials, resolve
-from statehouse_sdk.errors import UnavailableError
-from statehouse_sdk.transport.blocking import Transport
-from statehouse_sdk.transport.channel import ChannelPool, NodeChannel
-from statehouse_sdk.transport.failure import FailedAttempt
+from statehouse._sync.client import Statehouse
+from statehouse._transport.blocking import Transport
+from statehouse._transport.channel import ChannelPool, NodeChannel
+from statehouse._transport.failure import FailedAttempt
+from statehouse.config import Credentials, resolve
+from statehouse.errors import UnavailableError
 
 NODE = """
 import sys

@@ -8,9 +8,8 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse_proto.v2 import common_pb2 as common
-from statehouse_sdk.calls import cluster, history
-from statehouse_sdk.errors import (
+from statehouse._calls import cluster, history
+from statehouse.errors import (
     ConflictError,
     FuturePointError,
     InvalidRequestError,
@@ -19,9 +18,10 @@ from statehouse_sdk.errors import (
     StatehouseError,
     TooLargeError,
 )
-from statehouse_sdk.errors import ConnectionError as NoConnection
-from statehouse_sdk.models.history import Head
-from statehouse_sdk.models.state import StateResult
+from statehouse.errors import ConnectionError as NoConnection
+from statehouse.models.history import Head
+from statehouse.models.state import StateResult
+from statehouse_proto.v2 import common_pb2 as common
 
 from tests.fakes.fake_cluster import Refuse, Stall
 from tests.fakes.toy_state import FIRST_MOMENT_US

@@ -7,12 +7,13 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._calls import commit
+from statehouse._transport.framing import encode
+from statehouse._wire import commits
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
-from statehouse_sdk import errors, values
-from statehouse_sdk.calls import commit
-from statehouse_sdk.transport.framing import encode
-from statehouse_sdk.wire import commits
+
+from statehouse import errors, values
 
 names = st.text(st.characters(exclude_categories=["Cc", "Cs"]), min_size=1, max_size=200)
 numbers = st.integers(0, 2**64 - 1)

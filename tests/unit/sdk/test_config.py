@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.config import ClientConfig, resolve
-from statehouse_sdk.errors import InvalidRequestError
+from statehouse._sync.client import Statehouse
+from statehouse.config import ClientConfig, resolve
+from statehouse.errors import InvalidRequestError
 
 ENVIRONMENT = {
     "STATEHOUSE_URL": "one:1, two:2,",

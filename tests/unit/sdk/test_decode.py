@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from statehouse._wire import decode
+from statehouse.models.cluster import AccessToken, User
+from statehouse.models.history import ForkPoint, Lineage
 from statehouse_proto.v2 import access_pb2, cluster_pb2, common_pb2, history_pb2, state_pb2
-from statehouse_sdk.models.cluster import AccessToken, User
-from statehouse_sdk.models.history import ForkPoint, Lineage
-from statehouse_sdk.wire import decode
 
 MODULES = (access_pb2, cluster_pb2, common_pb2, history_pb2, state_pb2)
 

@@ -8,11 +8,11 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._wire.decode import diff_of
+from statehouse.models.diff import ABSENT, Diff, KeyChange, json_diff, same
+from statehouse.models.state import StateResult
 from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.models.diff import ABSENT, Diff, KeyChange, json_diff, same
-from statehouse_sdk.models.state import StateResult
-from statehouse_sdk.wire.decode import diff_of
 
 leaves = (
     st.none()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statehouse_sdk.session.endpoints import (
+from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,

@@ -8,7 +8,8 @@ import re
 from pathlib import Path
 
 import pytest
-from statehouse_sdk import errors
+
+from statehouse import errors
 
 PAGE = Path(__file__).parents[3] / "docs" / "sdk" / "errors.md"
 CLASSES = [

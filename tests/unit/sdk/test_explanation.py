@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from statehouse_sdk.models.events import (
+from statehouse.formatting import format_event_pretty, format_event_verbose
+from statehouse.models.events import (
     CursorMark,
     ForkMark,
     LabelMark,
@@ -12,9 +13,8 @@ from statehouse_sdk.models.events import (
     Operation,
     ReplayEvent,
 )
-from statehouse_sdk.models.explanation import ExplainedCommit, Explanation, Read
-from statehouse_sdk.models.state import datetime_of_us
-from statehouse_sdk.models.text import format_event_pretty, format_event_verbose
+from statehouse.models.explanation import ExplainedCommit, Explanation, Read
+from statehouse.models.state import datetime_of_us
 
 
 def commit(commit_ts, *reads, key="goal", value=1, distance=0, **metadata):

@@ -9,9 +9,11 @@ import time
 
 import grpc
 import pytest
-from statehouse_proto.v2 import common_pb2 as common
-from statehouse_sdk.errors import ConnectionError as NoConnection
-from statehouse_sdk.errors import (
+from statehouse._session import retry, session
+from statehouse._session.endpoints import AVOID_FIRST_S
+from statehouse._transport.blocking_exchange import Exchange
+from statehouse.errors import ConnectionError as NoConnection
+from statehouse.errors import (
     NoLeaderError,
     OutcomeUnknownError,
     StatehouseError,
@@ -20,9 +22,7 @@ from statehouse_sdk.errors import (
     TransactionError,
     UnavailableError,
 )
-from statehouse_sdk.session import retry, session
-from statehouse_sdk.session.endpoints import AVOID_FIRST_S
-from statehouse_sdk.transport.blocking_exchange import Exchange
+from statehouse_proto.v2 import common_pb2 as common
 
 from tests.fakes.fake_cluster import (
     Break,

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from weakref import WeakSet
 
 import pytest
-from statehouse_sdk.transport import forked_process
-from statehouse_sdk.transport.blocking_exchange import Exchange
+from statehouse._transport import forked_process
+from statehouse._transport.blocking_exchange import Exchange
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 

@@ -7,22 +7,22 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
-from statehouse_proto.v2 import common_pb2 as common
-from statehouse_proto.v2 import history_pb2 as wire
-from statehouse_proto.v2 import state_pb2 as state
-from statehouse_proto.v2.cluster_pb2 import StatusResponse
-from statehouse_sdk.calls import history, replay
-from statehouse_sdk.errors import (
+from statehouse._calls import history, replay
+from statehouse._session import session as sessions
+from statehouse._session import streams
+from statehouse._wire import requests
+from statehouse.errors import (
     FuturePointError,
     HistoryReplacedError,
     HistoryRewrittenError,
     UnavailableError,
 )
-from statehouse_sdk.models.events import Progress
-from statehouse_sdk.models.history import Head
-from statehouse_sdk.session import session as sessions
-from statehouse_sdk.session import streams
-from statehouse_sdk.wire import requests
+from statehouse.models.events import Progress
+from statehouse.models.history import Head
+from statehouse_proto.v2 import common_pb2 as common
+from statehouse_proto.v2 import history_pb2 as wire
+from statehouse_proto.v2 import state_pb2 as state
+from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
 from tests.fakes.scripted_session import ScriptedSession, lost, refused
 

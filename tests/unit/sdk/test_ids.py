@@ -7,7 +7,7 @@ import threading
 
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_sdk.session.ids import CLIENT_ID_BYTES, OpIds
+from statehouse._session.ids import CLIENT_ID_BYTES, OpIds
 
 
 def born(at=5):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from statehouse._calls import leases
+from statehouse._session import session as sessions
+from statehouse.errors import LeaseHeldError, LeaseLostError
+from statehouse.models import leases as models
+from statehouse.models.leases import HeldLease
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.calls import leases
-from statehouse_sdk.errors import LeaseHeldError, LeaseLostError
-from statehouse_sdk.models import leases as models
-from statehouse_sdk.models.leases import HeldLease
-from statehouse_sdk.session import session as sessions
 
 from tests.fakes.scripted_session import ScriptedSession, lost, refused
 

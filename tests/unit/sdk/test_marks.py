@@ -5,20 +5,20 @@ from __future__ import annotations
 from datetime import datetime
 
 import pytest
-from statehouse_proto.v2 import cluster_pb2 as cluster
-from statehouse_proto.v2 import history_pb2 as wire
-from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk import Quota, Statehouse
-from statehouse_sdk.calls import marks
-from statehouse_sdk.calls.transaction import TransactionBuffer
-from statehouse_sdk.errors import (
+from statehouse._calls import marks
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse.errors import (
     AgentExistsError,
     InvalidRequestError,
     LabelNotFoundError,
     NotFoundError,
     OutcomeUnknownError,
 )
+from statehouse_proto.v2 import cluster_pb2 as cluster
+from statehouse_proto.v2 import history_pb2 as wire
+from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse import Quota, Statehouse
 from tests.fakes.scripted_session import ScriptedSession, lost, refused
 
 STATUS = [cluster.StatusResponse()]

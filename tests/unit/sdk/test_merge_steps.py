@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_sdk.errors import TooLargeError
-from statehouse_sdk.limits import TRANSACTION_OPERATIONS_MAX, VALUE_BYTES_MAX
-from statehouse_sdk.models import merge_steps
-from statehouse_sdk.models.ancestry import ALL_KEYS, KeyRange
-from statehouse_sdk.models.merge import MergedKey
+from statehouse.errors import TooLargeError
+from statehouse.limits import TRANSACTION_OPERATIONS_MAX, VALUE_BYTES_MAX
+from statehouse.models import merge_steps
+from statehouse.models.ancestry import ALL_KEYS, KeyRange
+from statehouse.models.merge import MergedKey
 
 from tests.unit.sdk.test_ancestry import ancestry
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
+from statehouse._calls import merging, reads
+from statehouse._wire import requests
+from statehouse.models.events import LabelMark
 from statehouse_proto.v2.state_pb2 import GetManyRequest
-from statehouse_sdk import (
+
+from statehouse import (
     AsyncStatehouse,
     ConflictError,
     MergeConflictError,
     TooLargeError,
     UnrelatedAgentsError,
 )
-from statehouse_sdk.calls import merging, reads
-from statehouse_sdk.models.events import LabelMark
-from statehouse_sdk.wire import requests
-
 from tests.helpers.served_node import run, serving
 
 

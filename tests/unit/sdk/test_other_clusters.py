@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_sdk.errors import (
+from statehouse._session import session
+from statehouse._transport import channel
+from statehouse.errors import (
     HistoryReplacedError,
     MixedClustersError,
     TransactionAbortedError,
     TransactionError,
 )
-from statehouse_sdk.session import session
-from statehouse_sdk.transport import channel
 
 from tests.fakes.fake_cluster import FakeCluster
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
-from statehouse_sdk.models.events import (
+from statehouse.models.events import (
     CursorMark,
     ForkMark,
     LabelMark,
@@ -19,7 +19,7 @@ from statehouse_sdk.models.events import (
     Proof,
     ReplayEvent,
 )
-from statehouse_sdk.models.proofs import (
+from statehouse.models.proofs import (
     GENESIS,
     BodyError,
     Chain,
@@ -29,11 +29,11 @@ from statehouse_sdk.models.proofs import (
     check_events,
     leaves_out,
 )
-from statehouse_sdk.models.state import datetime_of_us
+from statehouse.models.state import datetime_of_us
+from statehouse.testing import Server
+from statehouse_server.core import codec, model, system_records
 
 from statehouse import Grant, Quota
-from statehouse.core import codec, marks, model
-from statehouse.testing import Server
 
 names = st.text(max_size=40)
 numbers = st.integers(0, 2**64 - 1)
@@ -149,13 +149,15 @@ def recorded(operation, stored, salt):
     """The operation as the server's log has it."""
     mark = operation.mark
     if isinstance(mark, LabelMark):
-        mark = marks.Label(mark.name, mark.commit_ts)
+        mark = system_records.Label(mark.name, mark.commit_ts)
     elif isinstance(mark, ForkMark):
-        mark = marks.Fork(mark.parent_id, mark.commit_ts)
+        mark = system_records.Fork(mark.parent_id, mark.commit_ts)
     elif isinstance(mark, CursorMark):
-        mark = marks.Cursor(mark.name, mark.position, mark.agent_id, mark.prefix, mark.deleted)
+        mark = system_records.Cursor(
+            mark.name, mark.position, mark.agent_id, mark.prefix, mark.deleted
+        )
     if mark is not None:
-        told = marks.operation_of("default", operation.agent_id, mark)
+        told = system_records.operation_of("default", operation.agent_id, mark)
     else:
         kind = 0 if operation.deleted else 2 if isinstance(operation.value, bytes) else 1
         told = model.Operation("default", operation.agent_id, operation.key, kind, stored or b"")

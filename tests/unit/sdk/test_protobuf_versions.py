@@ -19,10 +19,10 @@ import asyncio
 import google.protobuf
 from statehouse_proto.v2 import common_pb2 as common, state_pb2 as state
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
-import statehouse_sdk
-from statehouse_sdk.transport import status_codes as faults
-from statehouse_sdk import values
-from statehouse_sdk.wire import decode as convert
+import statehouse
+from statehouse._transport import status_codes as faults
+from statehouse import values
+from statehouse._wire import decode as convert
 
 assert google.protobuf.__version__.startswith(VERSION), google.protobuf.__version__
 request = state.CommitRequest(txn_id="t")
@@ -41,17 +41,17 @@ assert convert._enum_word(common.ErrorDetails(reason=3), "reason") == "not_leade
 for service in (V1_SERVICE, STATE_SERVICE, CLUSTER_SERVICE):
     for method in methods(service).values():
         assert method.request().SerializeToString() == b""
-with statehouse_sdk.Statehouse("127.0.0.1:1", timeout=0.2) as client:
+with statehouse.Statehouse("127.0.0.1:1", timeout=0.2) as client:
     try:
         client.health()
-    except statehouse_sdk.ConnectionError as error:
+    except statehouse.ConnectionError as error:
         print("no connection" in str(error))
 
 async def awaited():
-    async with statehouse_sdk.AsyncStatehouse("127.0.0.1:1", timeout=0.2) as client:
+    async with statehouse.AsyncStatehouse("127.0.0.1:1", timeout=0.2) as client:
         try:
             await client.health()
-        except statehouse_sdk.ConnectionError as error:
+        except statehouse.ConnectionError as error:
             print("no connection" in str(error))
 
 asyncio.run(awaited())

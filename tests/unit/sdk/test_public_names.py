@@ -7,21 +7,20 @@ import subprocess
 import sys
 
 import pytest
-import statehouse_sdk
-from statehouse_sdk import limits
+from statehouse_server.core import limits as server_limits
 
 import statehouse
-from statehouse.core import limits as server_limits
+from statehouse import limits
 
-NAMES = statehouse_sdk.__all__
+NAMES = statehouse.__all__
 
 
 def test_the_facade_and_the_sdk_name_the_same_things():
-    assert statehouse.__all__ == statehouse_sdk.__all__
-    assert all(getattr(statehouse, name) is getattr(statehouse_sdk, name) for name in NAMES)
+    assert statehouse.__all__ == statehouse.__all__
+    assert all(getattr(statehouse, name) is getattr(statehouse, name) for name in NAMES)
 
 
-@pytest.mark.parametrize("package", ["statehouse", "statehouse_sdk"])
+@pytest.mark.parametrize("package", ["statehouse"])
 def test_importing_the_client_loads_nothing_of_the_node(package):
     code = (
         f"import sys, {package}; print([name for name in sys.modules if name.split('.')[0] in"

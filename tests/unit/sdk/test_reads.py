@@ -6,13 +6,13 @@ import asyncio
 import json
 
 import pytest
+from statehouse._calls import history, reads
+from statehouse._wire import requests
+from statehouse.errors import HistoryRewrittenError, InvalidRequestError, UpgradeNeededError
 from statehouse_proto.v2 import common_pb2, history_pb2, state_pb2
-from statehouse_sdk import AsyncStatehouse, Get, Head, Preview, Scan
-from statehouse_sdk.calls import history, reads
-from statehouse_sdk.errors import HistoryRewrittenError, InvalidRequestError, UpgradeNeededError
-from statehouse_sdk.wire import requests
+from statehouse_server.core.keys import Table, agent_key
 
-from statehouse.core.keys import Table, agent_key
+from statehouse import AsyncStatehouse, Get, Head, Preview, Scan
 from tests.helpers.served_node import run, serving
 
 

@@ -7,9 +7,9 @@ import time
 from datetime import UTC, datetime
 
 import pytest
+from statehouse._session import streams
+from statehouse.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
 from statehouse_proto.v2 import common_pb2 as common
-from statehouse_sdk.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
-from statehouse_sdk.session import streams
 
 from tests.fakes.fake_cluster import Break, BreakAfter, Refuse, Stall
 from tests.helpers.waiting import eventually

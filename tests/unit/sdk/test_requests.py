@@ -6,13 +6,13 @@ import inspect
 from datetime import datetime
 
 import pytest
+from statehouse._sync.client import Statehouse
+from statehouse._sync.queue import Queue
+from statehouse._wire import requests
+from statehouse.errors import InvalidRequestError, TooLargeError
+from statehouse.models.events import MetadataFields, TransactionFields
+from statehouse.models.history import Head
 from statehouse_proto.v2 import state_pb2
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.client._sync.queue import Queue
-from statehouse_sdk.errors import InvalidRequestError, TooLargeError
-from statehouse_sdk.models.events import MetadataFields, TransactionFields
-from statehouse_sdk.models.history import Head
-from statehouse_sdk.wire import requests
 
 NAIVE = datetime(2024, 1, 1)
 BAD_POINTS = [NAIVE, -1, 1.5, True, b"label", "", "42", "2024-01-01T00:00:00Z", [1]]

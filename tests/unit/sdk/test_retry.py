@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_proto.services import methods
-from statehouse_sdk import errors
-from statehouse_sdk.session.retry import (
+from statehouse._session.retry import (
     ATTEMPT_TIMEOUT_MAX_S,
     ATTEMPT_TIMEOUT_S,
     BACKOFF_MAX_S,
@@ -18,8 +16,11 @@ from statehouse_sdk.session.retry import (
     RetryState,
     Rule,
 )
-from statehouse_sdk.session.session import SERVICES
-from statehouse_sdk.transport.failure import Certainty, FailedAttempt
+from statehouse._session.session import SERVICES
+from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse_proto.services import methods
+
+from statehouse import errors
 
 BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.ATTEMPT)
 LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.NONE)

@@ -7,12 +7,12 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_sdk.errors import InvalidRequestError
-from statehouse_sdk.models.events import (
+from statehouse.errors import InvalidRequestError
+from statehouse.models.events import (
     Operation,
     ReplayEvent,
 )
-from statehouse_sdk.models.state import StateResult, datetime_of_us, us_of_datetime
+from statehouse.models.state import StateResult, datetime_of_us, us_of_datetime
 
 
 def test_first_fields_stand_where_users_expect_them():

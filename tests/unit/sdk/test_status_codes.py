@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import grpc
 import pytest
+from statehouse._sync.client import Statehouse
+from statehouse._transport import status_codes
+from statehouse._transport.failure import Certainty
+from statehouse.errors import OutcomeUnknownError, StatehouseError
 from statehouse_proto.v2 import common_pb2 as common
-from statehouse_sdk import errors
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.errors import OutcomeUnknownError, StatehouseError
-from statehouse_sdk.transport import status_codes
-from statehouse_sdk.transport.failure import Certainty
 
+from statehouse import errors
 from tests.fakes.fake_cluster import Break, FakeCluster, Refuse
 from tests.helpers.on_a_loop import OnALoop
 

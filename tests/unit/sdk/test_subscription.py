@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_proto.v2 import cluster_pb2 as cluster
-from statehouse_proto.v2 import history_pb2 as wire
-from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.calls.subscription import SubscriptionReader
-from statehouse_sdk.calls.transaction import TransactionBuffer
-from statehouse_sdk.client._sync.transaction import Transaction
-from statehouse_sdk.errors import (
+from statehouse._calls.subscription import SubscriptionReader
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse._sync.transaction import Transaction
+from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse.errors import (
     Conflict,
     ConflictError,
     CursorMovedError,
@@ -17,8 +15,10 @@ from statehouse_sdk.errors import (
     OutcomeUnknownError,
     StatehouseError,
 )
-from statehouse_sdk.models.events import CursorMark, ReplayEvent
-from statehouse_sdk.transport.failure import Certainty, FailedAttempt
+from statehouse.models.events import CursorMark, ReplayEvent
+from statehouse_proto.v2 import cluster_pb2 as cluster
+from statehouse_proto.v2 import history_pb2 as wire
+from statehouse_proto.v2 import state_pb2 as state
 
 from tests.fakes.scripted_session import ScriptedSession, lost, refused
 

@@ -5,14 +5,18 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
-from statehouse_sdk.models import text
+
+from statehouse import formatting
 
 MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 
 
 def test_the_time_is_utc_wherever_the_moment_was_told():
-    assert text.format_ts(MOMENT.astimezone(timezone(timedelta(hours=5)))) == "2026-03-04 05:06:07Z"
-    assert text.format_ts(None) == "-"
+    assert (
+        formatting.format_ts(MOMENT.astimezone(timezone(timedelta(hours=5))))
+        == "2026-03-04 05:06:07Z"
+    )
+    assert formatting.format_ts(None) == "-"
 
 
 @pytest.mark.parametrize(
@@ -36,5 +40,5 @@ def test_the_time_is_utc_wherever_the_moment_was_told():
     ],
 )
 def test_a_summary_is_one_short_line(value, shown):
-    assert text.format_value_summary(value) == shown
+    assert formatting.format_value_summary(value) == shown
     assert "\n" not in shown

@@ -12,11 +12,11 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from statehouse._async.client import AsyncStatehouse
+from statehouse._session import tracing
+from statehouse.errors import ConflictError, InvalidRequestError, OutcomeUnknownError
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
-from statehouse_sdk.client._async.client import AsyncStatehouse
-from statehouse_sdk.errors import ConflictError, InvalidRequestError, OutcomeUnknownError
-from statehouse_sdk.session import tracing
 
 from tests.fakes.fake_cluster import BreakAfter, LoseAnswer, Refuse
 
@@ -190,10 +190,10 @@ def test_without_opentelemetry_only_tracing_is_refused_and_nothing_else_loads_it
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
-    from statehouse_sdk.client._sync.client import Statehouse
+    from statehouse._sync.client import Statehouse
 
-    monkeypatch.delitem(sys.modules, "statehouse_sdk.session.tracing")
-    monkeypatch.delattr("statehouse_sdk.session.tracing")
+    monkeypatch.delitem(sys.modules, "statehouse._session.tracing")
+    monkeypatch.delattr("statehouse._session.tracing")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(InvalidRequestError, match="pip install opentelemetry-api"):
         Statehouse(tracing=True)

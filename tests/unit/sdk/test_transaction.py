@@ -8,9 +8,9 @@ import warnings
 from copy import deepcopy
 
 import pytest
-from statehouse_sdk.calls import transaction
-from statehouse_sdk.client._sync.client import Statehouse
-from statehouse_sdk.errors import (
+from statehouse._calls import transaction
+from statehouse._sync.client import Statehouse
+from statehouse.errors import (
     ConflictError,
     InvalidRequestError,
     InvalidValueError,
@@ -20,7 +20,7 @@ from statehouse_sdk.errors import (
     TransactionExpiredError,
     TransactionFinishedError,
 )
-from statehouse_sdk.models.events import Metadata
+from statehouse.models.events import Metadata
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ import asyncio
 import pickle
 
 import pytest
-from statehouse_sdk import AsyncStatehouse, check_events
-from statehouse_sdk.errors import InvalidRequestError, NotANumberError, TooLargeError
+from statehouse.errors import InvalidRequestError, NotANumberError, TooLargeError
 
+from statehouse import AsyncStatehouse, check_events
 from tests.helpers.served_node import run, serving
 
 

@@ -6,10 +6,10 @@ import asyncio
 from random import Random
 
 import pytest
-from statehouse_sdk import AsyncStatehouse, Get, Scan
-from statehouse_sdk.errors import ConflictError, InvalidRequestError, TooLargeError
-from statehouse_sdk.limits import TRANSACTION_RANGES_MAX
+from statehouse.errors import ConflictError, InvalidRequestError, TooLargeError
+from statehouse.limits import TRANSACTION_RANGES_MAX
 
+from statehouse import AsyncStatehouse, Get, Scan
 from tests.helpers.served_node import run, serving
 
 

@@ -11,9 +11,10 @@ import sys
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_sdk import values
-from statehouse_sdk.errors import InvalidValueError, ProtocolError, TooLargeError
-from statehouse_sdk.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
+from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
+from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
+
+from statehouse import values
 
 
 def round_trip(value):

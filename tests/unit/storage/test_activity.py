@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from statehouse_server.core.model import Metadata
+from statehouse_server.core.query_results import NextPage
+from statehouse_server.core.system_records import Fork, Removal
+from statehouse_server.storage.mvcc import recent
 
-from statehouse.core.marks import Fork, Removal
-from statehouse.core.model import Metadata
-from statehouse.core.read_rows import NextPage
-from statehouse.storage.agents import recent
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, group, mark, write
 

@@ -5,9 +5,14 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-
-from statehouse.core.model import Kind, Metadata
-from statehouse.storage.causes import CauseSearch, FieldOrigins, fields_of, merge_source, same
+from statehouse_server.core.model import Kind, Metadata
+from statehouse_server.storage.provenance import (
+    CauseSearch,
+    FieldOrigins,
+    fields_of,
+    merge_source,
+    same,
+)
 
 JSON = Kind.JSON.value
 

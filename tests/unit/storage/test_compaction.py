@@ -8,11 +8,11 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from statehouse_server.core.keys import Table
+from statehouse_server.storage import compaction, options
+from statehouse_server.storage.compaction import CompactionError, KeyRange, NotEnoughSpaceError
+from statehouse_server.storage.database import Database
 
-from statehouse.core.keys import Table
-from statehouse.storage import compaction, options
-from statehouse.storage.compaction import CompactionError, KeyRange, NotEnoughSpaceError
-from statehouse.storage.database import Database
 from tests.helpers.waiting import eventually
 
 KIB = 1024

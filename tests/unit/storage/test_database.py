@@ -11,11 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rocksdict import Options, Rdict
-
-from statehouse.core.keys import Table
-from statehouse.storage import options
-from statehouse.storage.database import Database
-from statehouse.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.core.keys import Table
+from statehouse_server.storage import options
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 
 
 @pytest.fixture

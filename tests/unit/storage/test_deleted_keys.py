@@ -9,9 +9,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from statehouse_server.core.system_records import Fork, Removal
+from statehouse_server.storage.mvcc import records
 
-from statehouse.core.marks import Fork, Removal
-from statehouse.storage.agents import records
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import Writer, delete, mark, write
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
+from statehouse_server.core.codec import ERASED
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
+from statehouse_server.core.keys import Table, agent_key, agent_of
+from statehouse_server.core.system_records import Erasure, Fork, Label, Removal, Rule
+from statehouse_server.storage.mvcc import erasure_preview
 
-from statehouse.core.codec import ERASED
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table, agent_key, agent_of
-from statehouse.core.levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
-from statehouse.core.marks import Erasure, Fork, Label, Removal, Rule
-from statehouse.storage.agents import erasure_preview
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, Writer, add, group, mark, write

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from statehouse_server.core import codec, limits
+from statehouse_server.core.codec import ERASED
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed, Expectation, Metadata
+from statehouse_server.core.system_records import Erasure, Fork, Removal
 
-from statehouse.core import codec, limits
-from statehouse.core.codec import ERASED
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.keys import Table
-from statehouse.core.marks import Erasure, Fork, Removal
-from statehouse.core.model import Committed, Expectation, Metadata
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
 from tests.oracle.writing import Writer, expect, group, mark, write

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse_server.core.keys import Table
+from statehouse_server.core.limits import READ_AHEAD_BYTES_MAX
+from statehouse_server.core.model import Kind
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, RowLost
 
-from statehouse.core.keys import Table
-from statehouse.core.limits import READ_AHEAD_BYTES_MAX
-from statehouse.core.model import Kind
-from statehouse.storage.table_rows import YIELD_AFTER_ROWS, RowLost
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, group, write
 

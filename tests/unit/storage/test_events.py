@@ -7,13 +7,13 @@ import tracemalloc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse_server.core import codec
+from statehouse_server.core.keys import Table, u64
+from statehouse_server.core.system_records import Fork
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.events import _SAMPLE, _STRETCH_MAX, Events
+from statehouse_server.storage.table_rows import RowLost
 
-from statehouse.core import codec
-from statehouse.core.keys import Table, u64
-from statehouse.core.marks import Fork
-from statehouse.storage.database import Database
-from statehouse.storage.events import _SAMPLE, _STRETCH_MAX, Events
-from statehouse.storage.table_rows import RowLost
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, mark, write
 

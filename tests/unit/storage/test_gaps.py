@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-
-from statehouse.storage.agents.gaps import Gaps
+from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
 
 KEYS = [bytes([number]) for number in range(1, 12)]
 STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "look"]), st.sampled_from(KEYS)))
@@ -53,7 +52,7 @@ def test_a_gap_is_not_believed_if_a_key_was_written_into_it_meanwhile():
 
 
 def test_only_so_many_gaps_are_kept(monkeypatch):
-    monkeypatch.setattr("statehouse.storage.agents.gaps._GAPS_MAX", 2)
+    monkeypatch.setattr("statehouse_server.storage.mvcc.tombstone_ranges._GAPS_MAX", 2)
     gaps = Gaps()
     for begin in (b"a", b"c", b"e"):
         gaps.add(begin, begin + b"\xff", 0)

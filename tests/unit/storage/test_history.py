@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from statehouse_server.core.errors import Failure
+from statehouse_server.core.model import Expectation, Kind, Metadata, ReadRow
+from statehouse_server.core.system_records import Cursor, Fork, Label
 
-from statehouse.core.errors import Failure
-from statehouse.core.marks import Cursor, Fork, Label
-from statehouse.core.model import Expectation, Kind, Metadata, ReadRow
 from tests.oracle.writing import START_US, delete, expect, mark, version_is, write
 
 

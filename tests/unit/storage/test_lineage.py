@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from statehouse_server.core.keys import Table, agent_key, u64
+from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow
+from statehouse_server.core.system_records import Cursor, Fork, Label
+from statehouse_server.storage.table_rows import StoreFailed
 
-from statehouse.core.keys import Table, agent_key, u64
-from statehouse.core.marks import Cursor, Fork, Label
-from statehouse.core.read_rows import AgentRow, CursorRow, ForkRow, LabelRow
-from statehouse.storage.table_rows import StoreFailed
 from tests.oracle.writing import START_US, delete, mark, write
 
 

@@ -8,10 +8,18 @@ from itertools import product
 from random import Random
 
 import pytest
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Committed, Expectation
+from statehouse_server.core.system_records import (
+    FORK,
+    LEASE,
+    REMOVED,
+    Fork,
+    Lease,
+    Removal,
+    mark_of,
+)
 
-from statehouse.core.errors import Reason
-from statehouse.core.marks import FORK, LEASE, REMOVED, Fork, Lease, Removal, mark_of
-from statehouse.core.model import Committed, Expectation
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
 from tests.oracle.writing import Writer, create, delete, expect, mark, write

@@ -11,18 +11,18 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core.apply.retention.watermarks import EVERYTHING, Reach, reach_of
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.generations import decode_agent
+from statehouse_server.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
+from statehouse_server.core.model import Action, Ending, Metadata, Submission
+from statehouse_server.core.system_records.access import Token, User
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files.point_in_time import rewind
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreRefused
 
-from statehouse.core import codec, limits, marks
-from statehouse.core.apply.forgetting.trimmed import EVERYTHING, Reach, reach_of
-from statehouse.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
-from statehouse.core.levels import FEATURE_LEVEL
-from statehouse.core.lives import decode_agent
-from statehouse.core.marks.access import Token, User
-from statehouse.core.model import Action, Ending, Metadata, Submission
-from statehouse.storage.database import Database
-from statehouse.storage.files.rewinding import rewind
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreRefused
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
 
@@ -44,12 +44,12 @@ def random_operation(random, commit_ts):
         lambda: write(key, b"1", agent=agent, ttl_us=random.randrange(1, 9) * SECOND_US),
         lambda: replace(write("log/", agent=agent), action=Action.APPEND.value),
         lambda: delete(key, agent=agent),
-        lambda: mark(marks.Label("l", random.randrange(1, commit_ts + 2)), agent=agent),
+        lambda: mark(system_records.Label("l", random.randrange(1, commit_ts + 2)), agent=agent),
         lambda: mark(
-            marks.Fork(random.choice("abc"), random.randrange(commit_ts + 1)), agent=agent
+            system_records.Fork(random.choice("abc"), random.randrange(commit_ts + 1)), agent=agent
         ),
-        lambda: mark(marks.Lease(random.choice(["", "x"]), "me", SECOND_US), agent=agent),
-        lambda: mark(marks.Removal(), agent=agent),
+        lambda: mark(system_records.Lease(random.choice(["", "x"]), "me", SECOND_US), agent=agent),
+        lambda: mark(system_records.Removal(), agent=agent),
     ]
     return random.choices(kinds, (8, 3, 2, 3, 1, 2, 2, 1))[0]()
 
@@ -159,7 +159,7 @@ def test_what_no_single_write_tells_is_as_it_was(tmp_path):
 
 
 def test_a_label_that_was_set_again_keeps_what_it_kept_then(tmp_path):
-    writer, label = Writer(), mark(marks.Label("l", 1))
+    writer, label = Writer(), mark(system_records.Label("l", 1))
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     kept = {}
     for index, one in enumerate((write("k"), label, label), 1):
@@ -174,7 +174,7 @@ def test_a_label_that_was_set_again_keeps_what_it_kept_then(tmp_path):
 def test_no_erasure_is_taken_back(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    erasure = mark(marks.Erasure("k"))
+    erasure = mark(system_records.Erasure("k"))
     for index, one in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
     assert store.head.erased[0] == 3
@@ -187,9 +187,9 @@ def test_no_erasure_is_taken_back(tmp_path):
 
 def test_the_rules_of_retention_are_those_of_then(tmp_path):
     """And the node trims by them: it looks at their number first."""
-    writer, rule = Writer(), marks.Rule("", "k", versions=1)
+    writer, rule = Writer(), system_records.Rule("", "k", versions=1)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    rules = rule, marks.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
+    rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
     for index, one in enumerate((write("k"), *map(mark, rules)), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
     store.close()
@@ -204,7 +204,7 @@ def test_the_rules_of_retention_are_those_of_then(tmp_path):
 
 def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     store, writer = OnRocksDB(tmp_path), Writer()
-    made = mark(marks.Rule(versions=1)), write("k"), create("k"), create("k"), write("l")
+    made = mark(system_records.Rule(versions=1)), write("k"), create("k"), create("k"), write("l")
     for number, one in enumerate(made):
         store.commit(writer.submit(one), at_us=START_US + number * SECOND_US)
     later_us = START_US + 2 * limits.RECEIPT_WINDOW_US
@@ -269,7 +269,7 @@ def visible(store):
 def make_trimmed_history(folder, random):
     """Applies a random log with retention; returns what was visible at each commit."""
     store, time_us = OnRocksDB(folder), START_US
-    store.commit(Writer().submit(mark(marks.Rule(versions=1))))
+    store.commit(Writer().submit(mark(system_records.Rule(versions=1))))
     expected = {}
     for client in range(2, 70):
         head = store.store.head.commit_ts
@@ -277,9 +277,9 @@ def make_trimmed_history(folder, random):
             [random_operation(random, head), create("k", agent=random.choice("abc"))], (9, 1)
         )[0]
         if random.random() < 0.1:
-            operation = mark(marks.Removal(), agent=random.choice("abc"))
+            operation = mark(system_records.Removal(), agent=random.choice("abc"))
         elif client < 30 and random.random() < 0.05:
-            operation = mark(marks.Erasure("k"), agent=random.choice("abc"))
+            operation = mark(system_records.Erasure("k"), agent=random.choice("abc"))
         command = Writer(client).submit(operation, born_at=head)
         if random.random() < 0.1:
             with store.view() as view:
@@ -334,7 +334,9 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
 def commit_all(folder, *operations, key_prefix=""):
     """Commits each operation a day after the previous one, then trims all that no rule keeps."""
     store = OnRocksDB(folder)
-    for day, operation in enumerate((mark(marks.Rule("", key_prefix, versions=1)), *operations)):
+    for day, operation in enumerate(
+        (mark(system_records.Rule("", key_prefix, versions=1)), *operations)
+    ):
         command = Writer(day + 1).submit(operation, born_at=day)
         answer = store.commit(command, at_us=START_US + day * DAY_US)[0]
         assert answer.commit_ts == day + 1
@@ -343,7 +345,7 @@ def commit_all(folder, *operations, key_prefix=""):
 
 
 def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
-    removal = mark(marks.Removal())
+    removal = mark(system_records.Removal())
     commit_all(tmp_path, write("k"), removal, write("k", agent="b"), write("k", b"2"))
     with rewound(tmp_path, 4) as restored:
         state, _, faults, *_ = visible(restored.store)
@@ -351,7 +353,10 @@ def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
 
 
 def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
-    fork, removal = mark(marks.Fork("a", 2), agent="b"), mark(marks.Removal(), agent="b")
+    fork, removal = (
+        mark(system_records.Fork("a", 2), agent="b"),
+        mark(system_records.Removal(), agent="b"),
+    )
     commit_all(tmp_path, write("k"), fork, write("k", b"2"), write("l"), removal)
     with (
         pytest.raises(StoreRefused, match=r"fork 'b' .* commit 6 or a later"),
@@ -364,8 +369,8 @@ def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
 
 @pytest.mark.parametrize(("other_point", "pins"), [(2, 2), (5, 1)])
 def test_label_deleted_later_pins_its_point_again_unless_it_is_trimmed(tmp_path, other_point, pins):
-    label, deletion = mark(marks.Label("l", 2)), mark(marks.Label("l", 0))
-    other = mark(marks.Label("m", other_point))
+    label, deletion = mark(system_records.Label("l", 2)), mark(system_records.Label("l", 0))
+    other = mark(system_records.Label("m", other_point))
     operations = write("k"), label, write("k", b"2"), write("l"), other, deletion
     commit_all(tmp_path, *operations, key_prefix="k")
     with rewound(tmp_path, 6) as restored:

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position, SnapshotRefused
+from statehouse_server.core import codec
+from statehouse_server.core.errors import InvariantViolation, Reason
+from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, u64
+from statehouse_server.core.model import Committed
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 
-from statehouse.core import codec
-from statehouse.core.errors import InvariantViolation, Reason
-from statehouse.core.keys import META_FORMAT, META_STATE, Table, u64
-from statehouse.core.model import Committed
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreFailed, StoreRefused
 from tests.helpers.chain import check_chain
 from tests.helpers.naming import named
 from tests.helpers.waiting import eventually
@@ -133,7 +133,7 @@ class TestKilled:
     SCRIPT = """
 import os, sys, time
 from pathlib import Path
-from statehouse.storage.state_store import StateStore
+from statehouse_server.storage.state_store import StateStore
 from tests.unit.storage.test_state_store import Log, write
 store = StateStore(Path(sys.argv[1]), now_us=lambda: 1)
 log = Log(store)

@@ -12,11 +12,11 @@ from random import Random
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.files import manifest
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 
-from statehouse.core.keys import Table
-from statehouse.storage.files import manifest
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreFailed, StoreRefused
 from tests.helpers.chain import check_chain
 from tests.helpers.naming import named
 from tests.oracle.writing import START_US, Writer, write

@@ -5,11 +5,17 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse_server.core.codec import encode_latest
+from statehouse_server.core.keys import Table, u64
+from statehouse_server.storage import table_rows
+from statehouse_server.storage.table_rows import (
+    NEAR_COMMITS,
+    LastVersions,
+    QueuedRows,
+    RowLost,
+    rows_of,
+)
 
-from statehouse.core.codec import encode_latest
-from statehouse.core.keys import Table, u64
-from statehouse.storage import table_rows
-from statehouse.storage.table_rows import NEAR_COMMITS, LastVersions, QueuedRows, RowLost, rows_of
 from tests.oracle.memory_store import MemoryRows
 
 OLD, NEW = (1, 1, 1, 5), (2, 9, 1, 7)

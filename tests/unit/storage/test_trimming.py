@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from statehouse._wire.decode import event_of
+from statehouse.models.proofs import check_events
 from statehouse_proto.v2 import history_pb2, state_pb2
-from statehouse_sdk.models.proofs import check_events
-from statehouse_sdk.wire.decode import event_of
+from statehouse_server.core.apply.retention.watermarks import sweep_of, trimmed_record
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed, Metadata
+from statehouse_server.core.system_records import Cursor, Fork, Label, Removal, Rule
+from statehouse_server.rpc.services.history import _versions as versions_of_page
+from statehouse_server.rpc.wire.events import event_field
 
-from statehouse.core.apply.forgetting.trimmed import sweep_of, trimmed_record
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.keys import Table
-from statehouse.core.marks import Cursor, Fork, Label, Removal, Rule
-from statehouse.core.model import Committed, Metadata
-from statehouse.rpc.services.history import _versions as versions_of_page
-from statehouse.rpc.wire.events import event_field
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
 from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
@@ -380,7 +380,7 @@ def test_commits_that_found_their_keys_there_go_by_the_rule_for_these_keys(histo
 
 
 def test_there_are_only_so_many_rules(history, monkeypatch):
-    monkeypatch.setattr("statehouse.core.limits.RETENTION_RULES_MAX", 2)
+    monkeypatch.setattr("statehouse_server.core.limits.RETENTION_RULES_MAX", 2)
     history.commit(mark(Rule("a")))
     history.commit(mark(Rule("b")))
     assert history.refused(mark(Rule("c"))).reason == Reason.TOO_LARGE
@@ -390,7 +390,7 @@ def test_there_are_only_so_many_rules(history, monkeypatch):
 
 @pytest.mark.parametrize("scope", [(), (0, "default", "a")], ids=["everything", "an agent"])
 def test_a_check_is_right_whatever_is_trimmed_meanwhile(history, scope, monkeypatch):
-    monkeypatch.setattr("statehouse.storage.table_rows.YIELD_AFTER_ROWS", 1)
+    monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=1)))
     for pause in range(0, 60, 3):
@@ -408,7 +408,7 @@ def test_a_check_is_right_whatever_is_trimmed_meanwhile(history, scope, monkeypa
 
 
 def test_a_check_is_right_though_a_rule_is_made_meanwhile(history, monkeypatch):
-    monkeypatch.setattr("statehouse.storage.table_rows.YIELD_AFTER_ROWS", 1)
+    monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(mark(Rule("a", "k", versions=1)))
     for pause in range(0, 24, 4):
         later = f"l{pause}"

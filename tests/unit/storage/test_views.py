@@ -6,12 +6,12 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from statehouse_server.core.keys import Table, latest_key, record_key, u64
+from statehouse_server.core.model import Kind
+from statehouse_server.core.query_results import AgentRow
+from statehouse_server.core.system_records.access import Access, Ban, User
+from statehouse_server.storage.table_rows import StoreFailed
 
-from statehouse.core.keys import Table, latest_key, record_key, u64
-from statehouse.core.marks.access import Access, Ban, User
-from statehouse.core.model import Kind
-from statehouse.core.read_rows import AgentRow
-from statehouse.storage.table_rows import StoreFailed
 from tests.helpers.chain import check_chain
 from tests.oracle.paging import in_pages
 from tests.oracle.stores import OnRocksDB

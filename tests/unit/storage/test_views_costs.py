@@ -7,13 +7,13 @@ import tracemalloc
 from itertools import islice
 
 import pytest
+from statehouse_server.core import codec
+from statehouse_server.core.apply.engine import Engine
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Submission
+from statehouse_server.core.system_records import Cursor, Fork
+from statehouse_server.storage.views import StateView
 
-from statehouse.core import codec
-from statehouse.core.apply.engine import Engine
-from statehouse.core.keys import Table
-from statehouse.core.marks import Cursor, Fork
-from statehouse.core.model import Submission
-from statehouse.storage.views import StateView
 from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.writing import Writer, delete, group, mark, transaction, write
 

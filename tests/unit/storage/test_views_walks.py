@@ -5,11 +5,11 @@ from __future__ import annotations
 from hashlib import sha256
 
 import pytest
+from statehouse_server.core.codec import event_hash
+from statehouse_server.core.model import Metadata
+from statehouse_server.core.system_records import Fork
+from statehouse_server.storage.table_rows import YIELD_AFTER_BYTES, YIELD_AFTER_ROWS
 
-from statehouse.core.codec import event_hash
-from statehouse.core.marks import Fork
-from statehouse.core.model import Metadata
-from statehouse.storage.table_rows import YIELD_AFTER_BYTES, YIELD_AFTER_ROWS
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import delete, group, mark, version_is, write
 

@@ -1,6 +1,7 @@
-from statehouse_console.pages.alike import columns, rows
-from statehouse_console.source import Input
-from statehouse_sdk import Operation, Read, ReplayEvent, StateResult
+from statehouse.console.pages.similar_decisions import columns, rows
+from statehouse.console.queries import Input
+
+from statehouse import Operation, Read, ReplayEvent, StateResult
 
 
 def had_read(key, value, version, before=None):

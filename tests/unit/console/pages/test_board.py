@@ -1,4 +1,4 @@
-from statehouse_console.pages.board import lines
+from statehouse.console.pages.board import lines
 
 from tests.unit.console.pages.test_key import versions
 

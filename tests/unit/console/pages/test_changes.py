@@ -6,8 +6,9 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from statehouse_console.pages.changes import CHANGES
-from statehouse_sdk import InvalidRequestError
+from statehouse.console.pages.changes import CHANGES
+
+from statehouse import InvalidRequestError
 
 
 @pytest.mark.parametrize("text", ["", "{", "NaN", '{"limit": 1, "limit": 2}'])

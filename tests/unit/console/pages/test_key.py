@@ -1,7 +1,8 @@
 from datetime import UTC, datetime
 
-from statehouse_console.pages.key import blame
-from statehouse_sdk import KeyVersion, Metadata
+from statehouse.console.pages.key import blame
+
+from statehouse import KeyVersion, Metadata
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 

@@ -1,7 +1,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse_console.pages.runs import Axis, _call
+from statehouse.console.pages.runs import Axis, _call
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Action, Kind, OperationResult, Refused
+from statehouse_server.core.system_records import Fork, Label, Removal
 
-from statehouse.core import codec
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table
-from statehouse.core.marks import Fork, Label, Removal
-from statehouse.core.model import Action, Kind, OperationResult, Refused
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     START_US,

@@ -5,14 +5,14 @@ from __future__ import annotations
 import itertools
 
 import pytest
+from statehouse_server.core import generations
+from statehouse_server.core.codec import CodecError
+from statehouse_server.core.errors import InvariantViolation
+from statehouse_server.core.generations import AgentFacts
+from statehouse_server.core.keys import Table, agent_key, names
+from statehouse_server.core.model import Committed
+from statehouse_server.core.system_records import Fork
 
-from statehouse.core import lives
-from statehouse.core.codec import CodecError
-from statehouse.core.errors import InvariantViolation
-from statehouse.core.keys import Table, agent_key, names
-from statehouse.core.lives import AgentFacts
-from statehouse.core.marks import Fork
-from statehouse.core.model import Committed
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, mark, write
 
@@ -57,8 +57,8 @@ def test_a_fork_and_its_parent_name_each_other():
     store = MemoryStore()
     store.apply(*log())
     rows = store.rows.tables
-    assert lives.decode_agent(rows[Table.AGENTS][FIRST]) == AgentFacts(1)
-    fork = lives.decode_agent(rows[Table.AGENTS][agent_key("default", "f")])
+    assert generations.decode_agent(rows[Table.AGENTS][FIRST]) == AgentFacts(1)
+    fork = generations.decode_agent(rows[Table.AGENTS][agent_key("default", "f")])
     assert fork == AgentFacts(3, "a", 1)
     assert rows[Table.FORKS][FIRST + (3).to_bytes(8, "big")] == b"f"
     assert store.count(Table.FORKS) == 3
@@ -81,7 +81,7 @@ def test_the_last_versions_of_a_fork_are_only_its_own():
 @pytest.mark.parametrize("parent", ["nobody", "f"])
 def test_a_fork_of_nobody_or_of_itself_stops_the_node(parent):
     store, writer = MemoryStore(), Writer()
-    row = lives.encode_agent(AgentFacts(1, parent, 1))
+    row = generations.encode_agent(AgentFacts(1, parent, 1))
     store.apply(group(writer.submit()))
     store.rows.write([(Table.AGENTS, agent_key("default", "f"), row)], [])
     with pytest.raises(InvariantViolation, match="comes from no agent"):
@@ -91,7 +91,7 @@ def test_a_fork_of_nobody_or_of_itself_stops_the_node(parent):
 @pytest.mark.parametrize("row", [b"", b"1234567", b"123456789", b"0" * 16 + b"\xff"])
 def test_a_malformed_agent_row_is_an_error(row):
     with pytest.raises(CodecError, match="malformed agent row"):
-        lives.decode_agent(row)
+        generations.decode_agent(row)
 
 
 def test_an_agent_without_lineage_costs_no_more_reads():

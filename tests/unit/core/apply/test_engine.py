@@ -3,14 +3,13 @@
 import gc
 
 import pytest
-
-from statehouse.core import codec
-from statehouse.core.apply.engine import Engine
-from statehouse.core.apply.refusals import conflict_of
-from statehouse.core.codec import Head
-from statehouse.core.errors import InvariantViolation, Reason
-from statehouse.core.keys import Table, latest_key
-from statehouse.core.model import (
+from statehouse_server.core import codec
+from statehouse_server.core.apply.engine import Engine
+from statehouse_server.core.apply.preconditions import conflict_of
+from statehouse_server.core.codec import Head
+from statehouse_server.core.errors import InvariantViolation, Reason
+from statehouse_server.core.keys import Table, latest_key
+from statehouse_server.core.model import (
     Committed,
     Conflict,
     Expectation,
@@ -21,6 +20,7 @@ from statehouse.core.model import (
     Refused,
     Submission,
 )
+
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (

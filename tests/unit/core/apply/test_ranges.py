@@ -3,13 +3,13 @@
 from random import Random
 
 import pytest
+from statehouse_server.core import limits
+from statehouse_server.core.codec import encode_submission
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table, agent_key, latest_key, u64
+from statehouse_server.core.model import Committed, Ending, Expectation, Submission
+from statehouse_server.core.system_records import Erasure, Fork, Label, Removal
 
-from statehouse.core import limits
-from statehouse.core.codec import encode_submission
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table, agent_key, latest_key, u64
-from statehouse.core.marks import Erasure, Fork, Label, Removal
-from statehouse.core.model import Committed, Ending, Expectation, Submission
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, read_range, write
 

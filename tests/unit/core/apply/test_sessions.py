@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 from msgspec import structs
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Committed, Metadata
 
-from statehouse.core import limits
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table
-from statehouse.core.model import Committed, Metadata
 from tests.helpers.chain import check_chain
 from tests.helpers.naming import named
 from tests.oracle.memory_store import MemoryStore

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table, latest_key
+from statehouse_server.core.model import Action, Committed, Ending, Expectation, Kind, Submission
+from statehouse_server.core.system_records import Fork, Lease
 
-from statehouse.core import codec, marks
-from statehouse.core.errors import Reason
-from statehouse.core.keys import Table, latest_key
-from statehouse.core.marks import Fork, Lease
-from statehouse.core.model import Action, Committed, Ending, Expectation, Kind, Submission
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, write
 
@@ -58,11 +58,11 @@ def returned(name="lock", agent="a"):
 
 
 def holds(commit_ts, name="lock"):
-    return expect(marks.LEASE + name, Expectation.HELD, commit_ts)
+    return expect(system_records.LEASE + name, Expectation.HELD, commit_ts)
 
 
 def renewed(commit_ts, name="lock"):
-    operation = write(marks.LEASE + name, str(commit_ts).encode())
+    operation = write(system_records.LEASE + name, str(commit_ts).encode())
     return structs.replace(operation, action=Action.RENEW.value)
 
 
@@ -103,7 +103,7 @@ class TestValues:
 
     def test_a_fork_keeps_what_it_inherited_from_an_earlier_generation_of_its_name(self, log):
         log.commit(lasting("k"))
-        log.commit(mark(marks.Removal()))
+        log.commit(mark(system_records.Removal()))
         log.commit(mark(Fork("a", 1), agent="a"))
         assert log.end(*log.ends(), after_us=TTL_US).versions == ()
         assert log.keys("a") == ["k"]
@@ -147,7 +147,11 @@ class TestLeases:
 class TestClaims:
     def test_others_write_the_inbox_only(self, log):
         began = log.commit(taken("", holder="owner")).commit_ts
-        for operation in (write("k"), mark(marks.Label("l", 1)), mark(marks.Removal())):
+        for operation in (
+            write("k"),
+            mark(system_records.Label("l", 1)),
+            mark(system_records.Removal()),
+        ):
             refused = log.commit(operation)
             assert refused.reason == Reason.STALE_OWNER
             assert "'owner'" in refused.message
@@ -162,7 +166,7 @@ class TestClaims:
     def test_they_are_counted_however_they_end(self, log):
         log.commit(taken(""), taken("", agent="b"), taken("", agent="c"))
         log.commit(returned(""))
-        key = latest_key("default", "b", marks.LEASE)
+        key = latest_key("default", "b", system_records.LEASE)
         log.end(*[end for end in log.ends() if end.key == key])
         assert log.store.head.claims == 1
         log.commit(taken("", agent="d"), returned("", agent="d"))

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
+from statehouse_server.core import system_records
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Committed, Kind, Operation
+from statehouse_server.core.system_records import access
+from statehouse_server.core.system_records.access import (
+    NAMESPACE,
+    Ban,
+    Grant,
+    Quota,
+    Role,
+    Token,
+    User,
+)
 
-from statehouse.core import marks
-from statehouse.core.errors import Reason
-from statehouse.core.marks import access
-from statehouse.core.marks.access import NAMESPACE, Ban, Grant, Quota, Role, Token, User
-from statehouse.core.model import Committed, Kind, Operation
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, mark, transaction, write
 
@@ -50,8 +58,8 @@ class Cluster:
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_users_and_roles_are_read_as_they_were_recorded(one):
     made = mark(one)
-    assert marks.mark_of(made.agent_id, made.key, made.kind, made.value) == one
-    assert marks.fault_of(transaction(made, sequence=1)) is None
+    assert system_records.mark_of(made.agent_id, made.key, made.kind, made.value) == one
+    assert system_records.fault_of(transaction(made, sequence=1)) is None
 
 
 @pytest.mark.parametrize(
@@ -82,9 +90,9 @@ def test_what_makes_no_sense_is_refused(one, fault):
 def test_users_are_kept_in_their_own_place_only():
     made = mark(ADMIN)
     elsewhere = Operation("default", made.agent_id, made.key, made.kind, made.value)
-    assert "is kept there" in marks.fault_of(transaction(elsewhere, sequence=1))
-    inside = Operation(NAMESPACE, "a", marks.LABEL + "l", Kind.JSON.value, b"1")
-    assert "is kept there" in marks.fault_of(transaction(inside, sequence=1))
+    assert "is kept there" in system_records.fault_of(transaction(elsewhere, sequence=1))
+    inside = Operation(NAMESPACE, "a", system_records.LABEL + "l", Kind.JSON.value, b"1")
+    assert "is kept there" in system_records.fault_of(transaction(inside, sequence=1))
 
 
 def test_the_first_rule_makes_an_admin():

@@ -7,12 +7,12 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from statehouse_integrations.mcp_server import program
-from statehouse_integrations.mcp_server.graph import Graph
-from statehouse_integrations.mcp_server.memory import Memory
+from statehouse.integrations.mcp_server import program
+from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
-from statehouse.testing import Server
 
 ADA = {"name": "Ada", "entityType": "person", "observations": ["likes maths"]}
 LONDON = {"name": "London / UK", "entityType": "city", "observations": []}

@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
-from statehouse_integrations.mcp_server import program
-from statehouse_integrations.mcp_server.memory import Memory, point
+from statehouse.integrations.mcp_server import program
+from statehouse.integrations.mcp_server.memory import Memory, point
+from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, ManagedKeyError, NotFoundError
-from statehouse.testing import Server
 
 
 @pytest.fixture(scope="module")

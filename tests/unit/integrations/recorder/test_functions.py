@@ -12,11 +12,11 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from statehouse_integrations.recorder import DivergenceError, Run, record, replay, tool
-from statehouse_integrations.recorder.calls import FORMAT, TOOL, Call
-from statehouse_integrations.recorder.digests import PLACEHOLDER, Digests
-from statehouse_integrations.recorder.functions import _Tool
-from statehouse_integrations.recorder.tape import Tape
+from statehouse.recorder import DivergenceError, Run, record, replay, tool
+from statehouse.recorder.calls import FORMAT, TOOL, Call
+from statehouse.recorder.digests import PLACEHOLDER, Digests
+from statehouse.recorder.functions import _Tool
+from statehouse.recorder.tape import Tape
 
 from statehouse import InvalidRequestError
 

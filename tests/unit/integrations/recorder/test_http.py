@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_integrations.recorder.http import _Reply, _Stream
+from statehouse.recorder.http import _Reply, _Stream
 
 
 class Recorder:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextvars import Context
 
 import pytest
-from statehouse_integrations.recorder import Run, journal, now, record, tool
-from statehouse_integrations.recorder.runs import new_run_id
+from statehouse.recorder import Run, now, record, tool, writer
+from statehouse.recorder.runs import new_run_id
 
 from statehouse import InvalidRequestError, OutcomeUnknownError, Transaction, UnavailableError
 
@@ -29,8 +29,8 @@ def test_a_generator_is_refused_as_it_would_run_behind_the_block():
 
 
 def test_a_run_is_taken_from_a_program_that_still_records_it(statehouse, monkeypatch, tmp_path):
-    monkeypatch.setattr(journal.tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(journal, "PATIENCE_S", 60)
+    monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(writer, "PATIENCE_S", 60)
     asked, elsewhere, find = [], Context(), Run.find
 
     @tool
@@ -72,7 +72,7 @@ def test_a_run_goes_on_when_the_cluster_has_forgotten_whether_a_commit_got_throu
 
     with record("scout", "trip", client=statehouse):
         monkeypatch.setattr(Transaction, "commit", commit_in_vain)
-        monkeypatch.setattr(journal, "END_TIMEOUT_S", 5)
+        monkeypatch.setattr(writer, "END_TIMEOUT_S", 5)
         for city in ("Rome", "Oslo"):
             look(city)
     run = Run.load("scout", "trip", statehouse)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_integrations.recorder.prices import check, cost_of
+from statehouse.recorder.prices import check, cost_of
 
 from statehouse import InvalidRequestError
 

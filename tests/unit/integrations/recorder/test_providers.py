@@ -7,8 +7,8 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from statehouse_integrations.recorder import providers
-from statehouse_integrations.recorder.digests import Digests
+from statehouse.recorder import providers
+from statehouse.recorder.digests import Digests
 
 
 def stream(*events):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import re
 
-from statehouse_integrations.recorder import providers
-from statehouse_integrations.recorder.redaction import (
+from statehouse.recorder import providers
+from statehouse.recorder.redaction import (
     HIDDEN,
     Redaction,
     described,

@@ -6,7 +6,7 @@ import json
 
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_integrations.recorder.requests import Conversations, restore
+from statehouse.recorder.requests import Conversations, restore
 
 ITEMS = st.sampled_from(
     [0, False, 0.0, 1, True, "a", {"role": "user"}, {"strict": 1}, {"strict": True}]

@@ -15,11 +15,10 @@ from dataclasses import dataclass
 from threading import Thread
 
 import pytest
-from statehouse_integrations.recorder import (
+from statehouse.recorder import (
     DivergenceError,
     Run,
     fork,
-    journal,
     now,
     random_numbers,
     record,
@@ -27,6 +26,7 @@ from statehouse_integrations.recorder import (
     replay,
     sessions,
     tool,
+    writer,
 )
 
 from statehouse import (
@@ -201,7 +201,7 @@ def test_a_fork_goes_on_from_a_call(client, agent_id, desk):
 
 DYING = """
 import os, signal, sys
-from statehouse_integrations.recorder import record, tool
+from statehouse.recorder import record, tool
 
 @tool
 def look(city):
@@ -232,8 +232,8 @@ def test_a_killed_run_goes_on(server, tmp_path):
 
 FORKING = """
 import os, sys
-from statehouse_integrations.recorder import record, tool
-from statehouse_integrations.recorder.sessions import current
+from statehouse.recorder import record, tool
+from statehouse.recorder.sessions import current
 
 with record("scout", "forked"):
     if not os.fork():
@@ -477,7 +477,7 @@ def test_a_large_result_is_stored_in_parts(client, agent_id):
 
 def test_two_programs_do_not_record_one_run(client, agent_id, desk, caplog, monkeypatch, tmp_path):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    monkeypatch.setattr(journal.tempfile, "tempdir", None)
+    monkeypatch.setattr(writer.tempfile, "tempdir", None)
     with record(agent_id, "trip", client=client):
         desk.work("Rome")
         Context().run(record(agent_id, "trip", client=client)(desk.work), "Rome", "Paris")
@@ -494,8 +494,8 @@ def test_two_programs_do_not_record_one_run(client, agent_id, desk, caplog, monk
 def test_no_answer_is_lost_while_the_cluster_is_away(
     fresh_cluster, caplog, monkeypatch, desk, tmp_path
 ):
-    monkeypatch.setattr(journal, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(journal, "RETRY_S", 0.05)
+    monkeypatch.setattr(writer, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(writer, "RETRY_S", 0.05)
     caplog.set_level(logging.WARNING)
     cluster = fresh_cluster(nodes=1)
     with cluster.client(timeout=3) as client:
@@ -508,8 +508,8 @@ def test_no_answer_is_lost_while_the_cluster_is_away(
         assert "on record again" in caplog.text
         assert len(Run.load("scout", "trip", client).calls) == 3
 
-        monkeypatch.setattr(journal, "END_TIMEOUT_S", 0.2)
-        monkeypatch.setattr(journal.tempfile, "tempdir", str(tmp_path))
+        monkeypatch.setattr(writer, "END_TIMEOUT_S", 0.2)
+        monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
         with record("scout", "other", client=client):
             cluster.kill(1)
             desk.work("Bern")
@@ -524,9 +524,9 @@ def test_no_answer_is_lost_while_the_cluster_is_away(
 def test_a_client_closed_during_a_commit_is_not_waited_for(
     fresh_cluster, caplog, monkeypatch, desk, tmp_path
 ):
-    monkeypatch.setattr(journal, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(journal, "END_TIMEOUT_S", 15)
-    monkeypatch.setattr(journal.tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(writer, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(writer, "END_TIMEOUT_S", 15)
+    monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     cluster = fresh_cluster(nodes=1)
     with cluster.client() as client, record("scout", "trip", client=client):
         cluster.node(1).signal(signal.SIGSTOP)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_integrations.recorder.calls import MODEL, TOOL, Call, Question
-from statehouse_integrations.recorder.tape import DivergenceError, Tape
+from statehouse.recorder.calls import MODEL, TOOL, Call, Question
+from statehouse.recorder.tape import DivergenceError, Tape
 
 
 def model(text, **fields):

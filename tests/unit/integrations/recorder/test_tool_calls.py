@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse_integrations.recorder.digests import Digests
-from statehouse_integrations.recorder.http import _stored
-from statehouse_integrations.recorder.redaction import without_credentials
-from statehouse_integrations.recorder.tool_calls import without_tool_credentials
+from statehouse.recorder.digests import Digests
+from statehouse.recorder.http import _stored
+from statehouse.recorder.redaction import without_credentials
+from statehouse.recorder.tool_calls import without_tool_credentials
 
 HIDE = Digests("salt").placeholder
 SECRET = "QQ-ZZ"

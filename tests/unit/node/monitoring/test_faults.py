@@ -17,7 +17,7 @@ def logged(tmp_path, caplog):
     def logged(change):
         async def scenario():
             async with serving(tmp_path) as served:
-                with caplog.at_level("WARNING", logger="statehouse.node"):
+                with caplog.at_level("WARNING", logger="statehouse_server.node"):
                     for term in (2, 3):
                         change(served)
                         served.consensus.tell(term=term)

@@ -5,10 +5,10 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 import pytest
-from statehouse_proto import certificates
+from statehouse_server.node.monitoring import http
+from statehouse_server.node.monitoring.http import HttpServer, Page
 
-from statehouse.node.monitoring import http
-from statehouse.node.monitoring.http import HttpServer, Page
+from statehouse import _x509 as certificates
 from tests.helpers.certificates import Authority
 
 

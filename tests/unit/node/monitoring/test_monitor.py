@@ -7,12 +7,12 @@ import time
 
 import pytest
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.node.monitoring import usage
+from statehouse_server.node.monitoring.http import HttpServer
+from statehouse_server.node.monitoring.metrics import METRICS
+from statehouse_server.node.monitoring.monitor import Monitor
+from statehouse_server.status import Phase
 
-from statehouse.lifecycle import Phase
-from statehouse.node.monitoring import usage
-from statehouse.node.monitoring.http import HttpServer
-from statehouse.node.monitoring.metrics import METRICS
-from statehouse.node.monitoring.monitor import Monitor
 from tests.helpers.served_node import run, serving
 
 CALLS = re.compile(r'statehouse_requests_total\{method="(.+)",code="(.+)"\}')

@@ -7,8 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-
-from statehouse.node.monitoring.metrics import METRICS
+from statehouse_server.node.monitoring.metrics import METRICS
 
 FOLDER = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
 NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")

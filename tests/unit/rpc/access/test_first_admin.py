@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 
 import pytest
+from statehouse_server.core.errors import Failure
+from statehouse_server.rpc.auth.bootstrap_admin import FILE, FirstAdmin
+from statehouse_server.rpc.auth.permissions import digest_of
 
-from statehouse.core.errors import Failure
-from statehouse.rpc.access.first_admin import FILE, FirstAdmin
-from statehouse.rpc.access.rights import digest_of
 from tests.helpers.served_node import run, serving
 
 

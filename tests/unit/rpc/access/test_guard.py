@@ -13,15 +13,15 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_proto.v2.cluster_pb2 import RemoveMemberRequest
 from statehouse_proto.v2.history_pb2 import ListRulesRequest
 from statehouse_proto.v2.state_pb2 import CommitRequest
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.model import Metadata
+from statehouse_server.core.system_records import Label, access
+from statehouse_server.core.system_records.access import Access, Grant, Quota, Role, Token, User
+from statehouse_server.rpc.auth import authentication as module
+from statehouse_server.rpc.auth import quotas
+from statehouse_server.rpc.auth.authentication import Denials, Guard
+from statehouse_server.rpc.auth.permissions import digest_of
 
-from statehouse.core.errors import Failure, LimitExceeded, Reason
-from statehouse.core.marks import Label, access
-from statehouse.core.marks.access import Access, Grant, Quota, Role, Token, User
-from statehouse.core.model import Metadata
-from statehouse.rpc.access import guard as module
-from statehouse.rpc.access import quotas
-from statehouse.rpc.access.guard import Denials, Guard
-from statehouse.rpc.access.rights import digest_of
 from tests.oracle.writing import add, mark, transaction, write
 
 LIST_RULES = "/statehouse.v2.HistoryService/ListRules"

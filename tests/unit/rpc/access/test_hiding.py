@@ -9,17 +9,17 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.services.recent import RecentActivity
+from statehouse_server.rpc.services.replay import Replays
+from statehouse_server.rpc.services.watch import Followers
+from statehouse_server.storage.views import StateView
 
-from statehouse.core.errors import Failure, Reason
-from statehouse.rpc.access.caller import Caller
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import Pacer
-from statehouse.rpc.services.followers import Followers
-from statehouse.rpc.services.history import HistoryService
-from statehouse.rpc.services.reads import Reads
-from statehouse.rpc.services.recent import RecentActivity
-from statehouse.rpc.services.replay import Replays
-from statehouse.storage.views import StateView
 from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
 
 EXCHANGE = methods(SERVICES["state"])["Exchange"]

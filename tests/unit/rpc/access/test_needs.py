@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from statehouse_proto.services import methods
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core.model import Expectation
+from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
+from statehouse_server.core.system_records.access import User
+from statehouse_server.rpc.auth.permissions import Need
+from statehouse_server.rpc.auth.requirements import NEEDS, needs_of
+from statehouse_server.rpc.server import SERVICES
 
-from statehouse.core.marks import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
-from statehouse.core.marks.access import User
-from statehouse.core.model import Expectation
-from statehouse.rpc.access.needs import NEEDS, needs_of
-from statehouse.rpc.access.rights import Need
-from statehouse.rpc.server import SERVICES
 from tests.oracle.writing import append, delete, expect, mark, read_range, transaction, write
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from statehouse.core.marks import access
-from statehouse.core.marks.access import Access, Ban, Grant, Role, Token, User
-from statehouse.rpc.access.rights import NODE, AccessRules, Need, digest_of
+from statehouse_server.core.system_records import access
+from statehouse_server.core.system_records.access import Access, Ban, Grant, Role, Token, User
+from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, digest_of
 
 
 def user(name, *roles, token):

@@ -7,10 +7,10 @@ import gc
 from types import SimpleNamespace
 
 import pytest
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure import request_budget
+from statehouse_server.rpc.backpressure.request_budget import Inbox
 
-from statehouse.core import limits
-from statehouse.rpc.flow import inbox
-from statehouse.rpc.flow.inbox import Inbox
 from tests.helpers.half_call import HalfCall
 from tests.helpers.heap import held_bytes
 from tests.helpers.served_node import operation, run, serving
@@ -68,7 +68,7 @@ def test_a_client_that_leaves_while_its_request_arrives_makes_no_fault():
 
 
 def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
-    monkeypatch.setattr(inbox, "_SLOW_S", 0.01)
+    monkeypatch.setattr(request_budget, "_SLOW_S", 0.01)
 
     async def scenario():
         box = Inbox(dict, pytest.fail)
@@ -84,7 +84,7 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
 
 
 def test_a_client_that_opens_many_calls_and_sends_nothing_keeps_nobody_waiting(monkeypatch):
-    monkeypatch.setattr(inbox, "_SLOW_S", 3600)
+    monkeypatch.setattr(request_budget, "_SLOW_S", 3600)
 
     async def scenario():
         box = Inbox(dict, pytest.fail)
@@ -113,7 +113,7 @@ def test_the_client_with_the_most_on_its_way_is_disconnected_when_it_is_too_much
 def test_clients_that_are_connected_for_weeks_are_not_taken_for_greedy(monkeypatch):
     now_s, received, disconnected = 0.0, {"idle": 0}, []
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
-    monkeypatch.setattr(inbox, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(request_budget, "time", SimpleNamespace(monotonic=lambda: now_s))
     box = Inbox(lambda: received, disconnected.append)
     for _ in range(1000):
         now_s += 5
@@ -128,7 +128,7 @@ def test_clients_that_are_connected_for_weeks_are_not_taken_for_greedy(monkeypat
 
 def test_half_a_message_on_an_exchange_does_not_stay_for_ever(monkeypatch, tmp_path):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1024 * 1024)
-    monkeypatch.setattr(inbox, "_INTERVAL_S", 0.0)
+    monkeypatch.setattr(request_budget, "_INTERVAL_S", 0.0)
 
     async def scenario():
         async with serving(tmp_path) as node:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-
-from statehouse.core import limits
-from statehouse.rpc.flow import outbox
-from statehouse.rpc.flow.outbox import Outbox
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure import response_budget
+from statehouse_server.rpc.backpressure.response_budget import Outbox
 
 
 class Client:
@@ -42,7 +41,7 @@ async def send(box, client, message):
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES_MAX", 100)
-    monkeypatch.setattr(outbox, "_STALLED_S", 0.05)
+    monkeypatch.setattr(response_budget, "_STALLED_S", 0.05)
 
 
 def test_the_client_that_leaves_most_unread_is_disconnected_when_others_need_the_memory():
@@ -104,7 +103,7 @@ def test_a_client_that_reads_keeps_its_connection_and_there_is_room():
 
 
 def test_a_client_that_never_reads_loses_its_call_in_the_end(monkeypatch):
-    monkeypatch.setattr(outbox, "_GIVE_UP_S", 0.05)
+    monkeypatch.setattr(response_budget, "_GIVE_UP_S", 0.05)
 
     async def scenario():
         box = Outbox(pytest.fail)

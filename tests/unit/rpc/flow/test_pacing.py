@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-
-from statehouse.rpc.flow import pacing
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import EQUAL_S, REST_FACTOR, REST_S_MAX, Pacer
+from statehouse_server.rpc.backpressure import scheduler
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import EQUAL_S, REST_FACTOR, REST_S_MAX, Pacer
 
 
 class Clock:
@@ -25,7 +24,7 @@ class Clock:
                 self.now_s += seconds
             await real(0)
 
-        monkeypatch.setattr(pacing.asyncio, "sleep", sleep)
+        monkeypatch.setattr(scheduler.asyncio, "sleep", sleep)
 
     def __call__(self):
         return self.now_s
@@ -33,7 +32,7 @@ class Clock:
     @property
     def rests_s(self):
         """The sleeps that are no short waits for commits."""
-        return [seconds for seconds in self.slept_s if seconds > pacing._COMMIT_WAIT_S]
+        return [seconds for seconds in self.slept_s if seconds > scheduler._COMMIT_WAIT_S]
 
 
 @pytest.fixture
@@ -165,7 +164,7 @@ def test_short_reads_end_one_after_another_and_a_long_one_lets_them_pass(clock):
 
 
 def test_reads_that_wait_again_and_again_keep_their_places(monkeypatch):
-    monkeypatch.setattr(pacing, "QUIET_S", 0.001)
+    monkeypatch.setattr(scheduler, "QUIET_S", 0.001)
 
     async def scenario():
         pacer, order = Pacer(lambda: False, Outbox(print)), []

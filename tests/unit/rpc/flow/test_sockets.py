@@ -9,8 +9,7 @@ import socket
 from contextlib import ExitStack, closing
 
 import pytest
-
-from statehouse.rpc.flow import sockets
+from statehouse_server.rpc.backpressure import sockets
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,11 @@ import threading
 
 import pytest
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core import limits
-from statehouse.rpc.flow import streaming
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import TURN_S, Pacer
-from statehouse.rpc.flow.streaming import at_most, messages
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure import streaming
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import TURN_S, Pacer
+from statehouse_server.rpc.backpressure.streaming import at_most, messages
 
 
 def build(keys):
@@ -93,7 +92,7 @@ def test_a_row_that_fills_a_message_is_encoded_beside_the_event_loop():
 
 def test_a_long_search_sends_what_it_has_found(monkeypatch):
     monkeypatch.setattr(streaming, "QUIET_S", 0.0)
-    monkeypatch.setattr("statehouse.rpc.flow.pacing.TURN_S", 0.0)
+    monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
     assert sent([None, "a", None]) == [[], ["a"], []]
 
 

@@ -10,15 +10,15 @@ import grpc
 import pytest
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure.request_budget import Inbox
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services import exchange as exchange_module
+from statehouse_server.rpc.services.exchange import Exchange
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.storage.views import StateView
 
-from statehouse.core import limits
-from statehouse.rpc.flow.inbox import Inbox
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import Pacer
-from statehouse.rpc.services import exchange as exchange_module
-from statehouse.rpc.services.exchange import Exchange
-from statehouse.rpc.services.reads import Reads
-from statehouse.storage.views import StateView
 from tests.helpers.heap import held_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
 
@@ -469,7 +469,7 @@ def test_replies_larger_than_one_message_come_in_several(tmp_path):
 def test_answers_to_commits_come_in_several_messages_when_they_tell_many_versions(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("statehouse.rpc.flow.replies._COMMITTED_BYTES_MAX", 40)
+    monkeypatch.setattr("statehouse_server.rpc.backpressure.replies._COMMITTED_BYTES_MAX", 40)
 
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
@@ -528,7 +528,7 @@ def test_the_calls_of_a_large_message_leave_the_loop_to_others_in_between(tmp_pa
 
 
 def test_a_client_that_takes_no_replies_is_given_up(tmp_path, monkeypatch):
-    monkeypatch.setattr("statehouse.rpc.flow.outbox._GIVE_UP_S", 0.0)
+    monkeypatch.setattr("statehouse_server.rpc.backpressure.response_budget._GIVE_UP_S", 0.0)
 
     async def one_message():
         yield EXCHANGE.request(calls=[get(1)]).SerializeToString()

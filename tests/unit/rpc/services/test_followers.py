@@ -8,13 +8,13 @@ from contextlib import aclosing
 import grpc
 import pytest
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services import watch
+from statehouse_server.rpc.services.events import EventScope
 
-from statehouse.core import limits
-from statehouse.core.errors import Failure, Reason
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import Pacer
-from statehouse.rpc.services import followers
-from statehouse.rpc.services.events import EventScope
 from tests.helpers.served_node import run, serving
 
 FOLLOWERS = 40
@@ -29,13 +29,13 @@ async def read_through(stream, commit_ts):
 
 
 def test_an_event_is_encoded_once_for_all_its_followers(tmp_path, monkeypatch):
-    encoded, encode = [], followers.event_field
+    encoded, encode = [], watch.event_field
 
     def counted(event):
         encoded.append(event.commit_ts)
         return encode(event)
 
-    monkeypatch.setattr(followers, "event_field", counted)
+    monkeypatch.setattr(watch, "event_field", counted)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -56,13 +56,13 @@ def test_an_event_is_encoded_once_for_all_its_followers(tmp_path, monkeypatch):
 
 
 def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monkeypatch):
-    read, read_feed = [], followers.Followers._read_feed
+    read, read_feed = [], watch.Followers._read_feed
 
     async def noted(self, feed, view):
         read.append(feed.scope.agent_id)
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(followers.Followers, "_read_feed", noted)
+    monkeypatch.setattr(watch.Followers, "_read_feed", noted)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -86,7 +86,7 @@ def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monk
 def test_a_follower_that_reads_too_slowly_for_its_feed_still_gets_every_event(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(followers, "_FEED_BYTES_MAX", 1)
+    monkeypatch.setattr(watch, "_FEED_BYTES_MAX", 1)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -105,15 +105,15 @@ def test_a_follower_that_reads_too_slowly_for_its_feed_still_gets_every_event(
 
 
 def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, monkeypatch):
-    monkeypatch.setattr(followers, "_FEEDS_BYTES_MAX", 1_000_000)
-    feeds, held, add = set(), [], followers._Feed.add
+    monkeypatch.setattr(watch, "_FEEDS_BYTES_MAX", 1_000_000)
+    feeds, held, add = set(), [], watch._Feed.add
 
     def counted(feed, commit_ts, field):
         add(feed, commit_ts, field)
         feeds.add(feed)
         held.append(sum(one.size_bytes for one in feeds))
 
-    monkeypatch.setattr(followers._Feed, "add", counted)
+    monkeypatch.setattr(watch._Feed, "add", counted)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -135,7 +135,7 @@ def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, 
 
 
 def test_followers_at_many_places_of_a_feed_take_no_more_memory():
-    feed = followers._Feed(EventScope(), 0)
+    feed = watch._Feed(EventScope(), 0)
     for commit_ts in range(1, 101):
         feed.add(commit_ts, b"\x0a\x00")
     for through in range(100):
@@ -149,7 +149,7 @@ def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             pacer = Pacer(lambda: False, Outbox(print))
-            served = followers.Followers(node.node, pacer)
+            served = watch.Followers(node.node, pacer)
             running = asyncio.create_task(served.run())
             for number in range(1, 4):
                 await node.commit(("a", "k", str(number)))
@@ -173,7 +173,7 @@ def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
 def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_them(
     tmp_path, monkeypatch
 ):
-    read_feed, follow, followed = followers.Followers._read_feed, followers.Followers.follow, []
+    read_feed, follow, followed = watch.Followers._read_feed, watch.Followers.follow, []
 
     def noted(self, scope, *arguments, **more):
         followed.append(scope.agent_id)
@@ -184,8 +184,8 @@ def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_the
             raise Failure(Reason.NOT_READY, "values of this agent are being erased")
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(followers.Followers, "follow", noted)
-    monkeypatch.setattr(followers.Followers, "_read_feed", failing)
+    monkeypatch.setattr(watch.Followers, "follow", noted)
+    monkeypatch.setattr(watch.Followers, "_read_feed", failing)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -219,7 +219,7 @@ def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp
         async with serving(tmp_path / str(size_bytes)) as node:
             # Between two looks at this clock a millisecond has passed.
             pacer = Pacer(lambda: True, Outbox(print), processor_s=lambda: next(calls) / 1000)
-            served = followers.Followers(node.node, pacer)
+            served = watch.Followers(node.node, pacer)
             running = asyncio.create_task(served.run())
             monkeypatch.setattr(asyncio, "sleep", noted)
             async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
@@ -230,11 +230,11 @@ def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp
                     await sleep(0.01)
             running.cancel()
 
-    run(scenario, 1, lambda: 0.001 * followers._REST_FACTOR in slept_s)
+    run(scenario, 1, lambda: 0.001 * watch._REST_FACTOR in slept_s)
     run(
         scenario,
         1_000_000,
-        lambda: max(slept_s) * followers._SENT_BYTES_A_SECOND > 1_000_000,
+        lambda: max(slept_s) * watch._SENT_BYTES_A_SECOND > 1_000_000,
     )
 
 
@@ -242,7 +242,7 @@ def test_followers_get_nothing_more_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             outbox = Outbox(print)
-            served = followers.Followers(node.node, Pacer(lambda: False, outbox))
+            served = watch.Followers(node.node, Pacer(lambda: False, outbox))
             running = asyncio.create_task(served.run())
             async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
                 outbox.unsent_bytes = limits.UNSENT_BYTES_MAX + 1

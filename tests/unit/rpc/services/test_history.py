@@ -6,9 +6,9 @@ import time
 import grpc
 import pytest
 from statehouse_proto.services import HISTORY_SERVICE, methods
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure import streaming
 
-from statehouse.core import limits
-from statehouse.rpc.flow import streaming
 from tests.helpers.served_node import cursor, fork, label, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}

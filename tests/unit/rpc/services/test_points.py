@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 from statehouse_proto.v2 import common_pb2
-
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.read_rows import LabelRow
-from statehouse.rpc.services import points
-from statehouse.rpc.services.points import LabelScope
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.query_results import LabelRow
+from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services.points import LabelScope
 
 HERE = LabelScope("ns", "a")
 NOBODY = LabelScope("", "")

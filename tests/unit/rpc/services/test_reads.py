@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core import limits
-from statehouse.core.model import Kind, Record
-from statehouse.rpc.flow.outbox import Outbox
-from statehouse.rpc.flow.pacing import Pacer
-from statehouse.rpc.services import reads
-from statehouse.rpc.services.reads import Reads
+from statehouse_server.core import limits
+from statehouse_server.core.model import Kind, Record
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services import reads
+from statehouse_server.rpc.services.reads import Reads
 
 
 class Values:

@@ -5,11 +5,11 @@ import hashlib
 
 import grpc
 import pytest
+from statehouse_server.core import limits
+from statehouse_server.rpc.services import events, replay, watch
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.views import StateView
 
-from statehouse.core import limits
-from statehouse.rpc.services import events, followers, replay
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.views import StateView
 from tests.helpers.served_node import CLIENT, end_of, fork, label, operation, run, serving
 
 AGENT = {"namespace": "ns", "agent_id": "a"}
@@ -239,7 +239,7 @@ def test_a_stretch_without_events_in_scope_is_told_soon(tmp_path):
 
 
 def test_a_follower_that_sees_nothing_of_its_scope_is_told_how_far_it_is(tmp_path, monkeypatch):
-    monkeypatch.setattr(followers, "PROGRESS_INTERVAL_S", 0.05)
+    monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.05)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -260,7 +260,7 @@ def test_a_follower_that_sees_nothing_of_its_scope_is_told_how_far_it_is(tmp_pat
 def test_a_follower_that_began_before_a_fork_gets_what_the_fork_inherits(
     tmp_path, monkeypatch, after
 ):
-    monkeypatch.setattr(followers, "PROGRESS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.01)
     scope = {"namespace": "ns", "agent_id": "f", "prefix": "k", "follow": True}
 
     async def scenario():
@@ -506,7 +506,7 @@ def test_an_agents_events_share_a_message_however_far_apart_they_are(tmp_path, m
 def test_a_search_for_the_last_events_says_that_it_goes_on(tmp_path, monkeypatch):
     monkeypatch.setattr(replay, "_COUNTED_AT_ONCE", 1)
     monkeypatch.setattr(replay, "QUIET_S", 0.0)
-    monkeypatch.setattr("statehouse.rpc.flow.pacing.TURN_S", 0.0)
+    monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
 
     async def scenario():
         async with serving(tmp_path) as node:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_sdk import AsyncStatehouse, ConflictError
 
+from statehouse import AsyncStatehouse, ConflictError
 from tests.helpers.served_node import run, serving
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import grpc
 import pytest
 from statehouse_proto.services import methods
+from statehouse_server.core import limits
 
-from statehouse.core import limits
 from tests.helpers.served_node import (
     CLIENT,
     SERVICES,

@@ -6,10 +6,10 @@ import threading
 import grpc
 import pytest
 from google.protobuf import struct_pb2
+from statehouse_server.core import limits
+from statehouse_server.rpc.v1 import gateway, leader_route
+from statehouse_server.rpc.v1.values import NESTING_MAX
 
-from statehouse.core import limits
-from statehouse.rpc.v1 import gateway, leader_route
-from statehouse.rpc.v1.values import NESTING_MAX
 from tests.helpers.served_node import Refusal, fork, label, run, serving
 
 Code = grpc.StatusCode
@@ -402,7 +402,7 @@ async def taken(node, txn_id):
 
 
 def test_the_sweep_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr("statehouse.rpc.server.SWEEP_INTERVAL_S", 0.01)
+    monkeypatch.setattr("statehouse_server.rpc.server.SWEEP_INTERVAL_S", 0.01)
     monkeypatch.setattr(limits, "STAGED_BYTES_MAX", 200)
 
     async def scenario():

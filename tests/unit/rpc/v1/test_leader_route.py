@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.rpc.v1 import leader_route
+from statehouse_server.rpc.v1.leader_route import LeaderRoute
 
-from statehouse.core.errors import Failure, Reason
-from statehouse.rpc.v1 import leader_route
-from statehouse.rpc.v1.leader_route import LeaderRoute
 from tests.helpers.served_node import Refusal, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -58,7 +58,7 @@ def test_a_follower_passes_commits_and_reads_on_to_the_leader(tmp_path):
 
 
 def test_a_long_replay_through_a_follower_has_every_event_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("statehouse.core.limits.CHUNK_ROWS_MAX", 7)
+    monkeypatch.setattr("statehouse_server.core.limits.CHUNK_ROWS_MAX", 7)
 
     async def scenario():
         async with pair(tmp_path) as (leader, follower):

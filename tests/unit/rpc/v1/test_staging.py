@@ -1,11 +1,10 @@
 from __future__ import annotations
 
 import pytest
-
-from statehouse.core import limits
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.model import Kind, Operation
-from statehouse.rpc.v1.staging import Identity, Staging
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Kind, Operation
+from statehouse_server.rpc.v1.staging import Identity, Staging
 
 SOME = Operation("ns", "a", "k", Kind.JSON.value, b"{}")
 

@@ -8,10 +8,9 @@ from google.protobuf import struct_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from statehouse_proto.v1 import statehouse_pb2 as v1
-
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.model import Kind
-from statehouse.rpc.v1.values import NESTING_MAX, json_of, struct_of
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Kind
+from statehouse_server.rpc.v1.values import NESTING_MAX, json_of, struct_of
 
 
 def struct(**fields):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core import limits, validation
-from statehouse.core.errors import Failure, LimitExceeded, Reason
-from statehouse.core.model import Committed, OperationResult
-from statehouse.rpc.wire import commits
-from statehouse.rpc.wire.commits import committed_to_wire, transaction_from_wire
+from statehouse_server.core import limits, validation
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.model import Committed, OperationResult
+from statehouse_server.rpc.wire import commits
+from statehouse_server.rpc.wire.commits import committed_to_wire, transaction_from_wire
 
 APPEND, ADD, CREATE = state_pb2.ACTION_APPEND, state_pb2.ACTION_ADD, state_pb2.ACTION_CREATE
 LABEL = state_pb2.Mark(label=state_pb2.LabelMark(name="l", commit_ts=1))

@@ -6,11 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core import marks
-from statehouse.core.model import Event, EventBody, EventOperationRow, Kind, Metadata
-from statehouse.rpc.wire import state
-from statehouse.rpc.wire.events import event_field, replay_response
+from statehouse_server.core import system_records
+from statehouse_server.core.model import Event, EventBody, EventOperationRow, Kind, Metadata
+from statehouse_server.rpc.wire import state
+from statehouse_server.rpc.wire.events import event_field, replay_response
 
 names = st.text(st.characters(exclude_categories=["Cc", "Cs"]), min_size=1, max_size=300)
 texts = st.text(max_size=20)
@@ -34,10 +33,21 @@ writes = operations(st.sampled_from([Kind.JSON.value, Kind.BYTES.value]), st.bin
 deletes = operations(st.just(Kind.TOMBSTONE.value), st.just(b""))
 marked = st.sampled_from(
     [
-        (EventOperationRow("ns", "a", marks.LABEL + "here", 1, Kind.JSON.value, b""), b"7"),
-        (EventOperationRow("ns", "a", marks.LABEL + "here", 2, Kind.TOMBSTONE.value, b""), b""),
-        (EventOperationRow("ns", "b", marks.FORK, 1, Kind.JSON.value, b""), b'["a",7]'),
-        (EventOperationRow("ns", marks.CURSORS, "c", 1, Kind.JSON.value, b""), b'[7,"a",""]'),
+        (
+            EventOperationRow("ns", "a", system_records.LABEL + "here", 1, Kind.JSON.value, b""),
+            b"7",
+        ),
+        (
+            EventOperationRow(
+                "ns", "a", system_records.LABEL + "here", 2, Kind.TOMBSTONE.value, b""
+            ),
+            b"",
+        ),
+        (EventOperationRow("ns", "b", system_records.FORK, 1, Kind.JSON.value, b""), b'["a",7]'),
+        (
+            EventOperationRow("ns", system_records.CURSORS, "c", 1, Kind.JSON.value, b""),
+            b'[7,"a",""]',
+        ),
     ]
 )
 bodies = st.builds(

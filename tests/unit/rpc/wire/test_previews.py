@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core.codec import ERASED, TRIMMED_VALUE
-from statehouse.core.model import Event, EventBody, EventOperationRow, Kind, Metadata
-from statehouse.rpc.wire.events import event_field, replay_response
-from statehouse.rpc.wire.previews import cut_event
+from statehouse_server.core.codec import ERASED, TRIMMED_VALUE
+from statehouse_server.core.model import Event, EventBody, EventOperationRow, Kind, Metadata
+from statehouse_server.rpc.wire.events import event_field, replay_response
+from statehouse_server.rpc.wire.previews import cut_event
 
 
 @pytest.mark.parametrize(("value", "field"), [(ERASED, "erased"), (TRIMMED_VALUE, "trimmed")])

@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 from statehouse_proto.services import HISTORY_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
-
-from statehouse.core import limits
-from statehouse.core.errors import Failure, Reason
-from statehouse.rpc.wire.requests import decoded
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.rpc.wire.requests import decoded
 
 COMMIT = state_pb2.CommitRequest
 

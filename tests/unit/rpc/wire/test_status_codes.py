@@ -3,10 +3,9 @@ from __future__ import annotations
 import grpc
 import pytest
 from statehouse_proto.v2 import common_pb2
-
-from statehouse.core.errors import Failure, LeaderHint, LimitExceeded, Reason
-from statehouse.core.model import Conflict, Expectation, Precondition
-from statehouse.rpc.wire import status_codes
+from statehouse_server.core.errors import Failure, LeaderHint, LimitExceeded, Reason
+from statehouse_server.core.model import Conflict, Expectation, Precondition
+from statehouse_server.rpc.wire import status_codes
 
 
 def conflict(expectation, number, key="k"):

@@ -9,9 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from statehouse.storage.files.directory import StoreDirectory, TemporaryDirectory
-from statehouse.storage.table_rows import StoreRefused
+from statehouse_server.storage.files.directory import StoreDirectory, TemporaryDirectory
+from statehouse_server.storage.table_rows import StoreRefused
 
 
 @pytest.fixture
@@ -109,7 +108,7 @@ def test_every_flipped_bit_is_refused(used, path):
 SCRIPT = """
 import sys, tempfile, time
 tempfile.tempdir = sys.argv[1]
-from statehouse.storage.files.directory import TemporaryDirectory
+from statehouse_server.storage.files.directory import TemporaryDirectory
 home = TemporaryDirectory()
 (home.path / "file").write_text("x")
 (home.path / "folder").mkdir()

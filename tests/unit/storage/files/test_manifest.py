@@ -7,13 +7,13 @@ from contextlib import closing
 from random import Random
 
 import pytest
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files import manifest
+from statehouse_server.storage.files.manifest import manifest_is_whole
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import StoreRefused
 
-from statehouse.core.keys import Table
-from statehouse.storage.database import Database
-from statehouse.storage.files import manifest
-from statehouse.storage.files.manifest import manifest_is_whole
-from statehouse.storage.state_store import StateStore
-from statehouse.storage.table_rows import StoreRefused
 from tests.oracle.writing import START_US
 from tests.unit.storage.test_state_store import Log, write
 

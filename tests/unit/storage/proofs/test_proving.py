@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
+from statehouse_server.core.model import Kind
+from statehouse_server.core.system_records import Fork, Removal
 
-from statehouse.core import codec
-from statehouse.core.errors import Failure, Reason
-from statehouse.core.keys import Table, agent_key, latest_key, record_key, u64
-from statehouse.core.marks import Fork, Removal
-from statehouse.core.model import Kind
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, mark, write
 

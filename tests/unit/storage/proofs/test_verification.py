@@ -5,15 +5,15 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
+from statehouse_server.core import system_records
+from statehouse_server.core.codec import event_hash
+from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
+from statehouse_server.core.model import Kind
+from statehouse_server.core.query_results import VerifyRow
+from statehouse_server.core.system_records import Cursor, Fork, Label
+from statehouse_server.storage import table_rows
+from statehouse_server.storage.integrity import verification
 
-from statehouse.core import marks
-from statehouse.core.codec import event_hash
-from statehouse.core.keys import Table, agent_key, latest_key, record_key, u64
-from statehouse.core.marks import Cursor, Fork, Label
-from statehouse.core.model import Kind
-from statehouse.core.read_rows import VerifyRow
-from statehouse.storage import table_rows
-from statehouse.storage.proofs import verification
 from tests.oracle.stores import Dictionaries, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, mark, write
 
@@ -263,7 +263,7 @@ def everything_there_is():
     made.commit(
         writer.submit(delete("k"), write("k", b"2", agent="f"), write("k", b"2", agent="f"))
     )
-    made.commit(writer.submit(mark(Cursor("c", 3, "a"), agent=marks.CURSORS)))
+    made.commit(writer.submit(mark(Cursor("c", 3, "a"), agent=system_records.CURSORS)))
     made.commit(writer.submit(write("k", b"3", namespace="other")), at_us=START_US + 5)
     return made
 

@@ -6,9 +6,8 @@ from contextlib import closing
 from itertools import permutations
 
 import pytest
-
-from statehouse.core import codec
-from statehouse.core.apply.forgetting.trimmed import (
+from statehouse_server.core import codec
+from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     Fold,
     Reach,
@@ -17,12 +16,13 @@ from statehouse.core.apply.forgetting.trimmed import (
     sweep_of,
     trimmed_record,
 )
-from statehouse.core.codec import HASH_BYTES
-from statehouse.core.keys import Table, agent_key, latest_key, record_key, u64
-from statehouse.core.marks import RULES as RULES_AGENT
-from statehouse.core.marks import Erasure, Fork, Removal, Rule
-from statehouse.core.model import Committed, Kind
-from statehouse.storage.proofs.verification import Verification
+from statehouse_server.core.codec import HASH_BYTES
+from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
+from statehouse_server.core.model import Committed, Kind
+from statehouse_server.core.system_records import RULES as RULES_AGENT
+from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
+from statehouse_server.storage.integrity.verification import Verification
+
 from tests.oracle.stores import Dictionaries, OnRocksDB
 from tests.oracle.writing import START_US, Writer, group, mark, write
 
@@ -114,7 +114,7 @@ def test_it_is_sound_where_values_are_erased_before_and_after_a_removal(history)
 
 def test_a_check_stays_quick_while_history_is_trimmed(history, monkeypatch):
     """Only where its two sums differ is each record looked up, which takes much longer."""
-    monkeypatch.setattr("statehouse.storage.table_rows.YIELD_AFTER_ROWS", 1)
+    monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     looked_up = []
     monkeypatch.setattr(Verification, "_check_record", lambda *args: looked_up.append(args) or 0)
     with history.store.view() as view:

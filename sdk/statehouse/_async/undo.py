@@ -1,0 +1,127 @@
+"""Writes earlier values back: those from before one commit, or those of a moment.
+
+They are verified first, for what was changed on a disk would become a commit of its own.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from statehouse_proto.v2.state_pb2 import GetManyRequest
+
+from statehouse._calls import reads
+from statehouse.errors import InvalidRequestError
+from statehouse.limits import METADATA_CAUSES_MAX
+from statehouse.managed import check_unmanaged
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import timedelta
+
+    from statehouse._async.client import AsyncStatehouse
+    from statehouse._async.transaction import AsyncTransaction
+    from statehouse.models.leases import HeldLease
+    from statehouse.models.state import At, StateResult
+
+
+async def revert(
+    client: AsyncStatehouse,
+    agent_id: str,
+    commit_ts: int,
+    namespace: str | None,
+    metadata: Mapping[str, Any],
+    claim: HeldLease | None = None,
+) -> int:
+    """Gives each key that the commit wrote the value it had before; returns the new commit_ts."""
+    versions: dict[str, int] = {}
+    causes = {commit_ts}
+    async for event in client.replay(
+        agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
+    ):
+        versions = {one.key: one.version for one in event.operations if one.mark is None}
+        causes |= {one.before.commit_ts for one in event.operations if one.before is not None}
+    if not versions:
+        raise InvalidRequestError(
+            f"commit {commit_ts} wrote no key of agent {agent_id!r}; `replay` shows which did"
+        )
+    check_unmanaged("revert", agent_id, versions)
+    reason = metadata.get("reason") or f"revert of commit {commit_ts}"
+    metadata = {"caused_by": _latest(causes), **metadata, "reason": reason}
+    async with client.begin_transaction(namespace=namespace, **metadata) as tx:
+        if claim is not None:
+            tx.require(claim)
+        # An erasure leaves no new version of a key that is deleted, but it counts for every list.
+        await tx.list_keys(agent_id, prefix=min(versions), limit=1)
+        before = await client.get_many(
+            agent_id, versions, namespace, at=commit_ts - 1, verified=True
+        )
+        for key, version in versions.items():
+            tx.require(agent_id, key, version=version)
+        advice = "write the values that are right now"
+        await _write_back(client, tx, agent_id, before, commit_ts - 1, advice)
+    return tx.commit_ts
+
+
+async def restore(
+    client: AsyncStatehouse,
+    agent_id: str,
+    at: At,
+    prefix: str,
+    namespace: str | None,
+    metadata: Mapping[str, Any],
+    claim: HeldLease | None = None,
+) -> int | None:
+    """Makes the agent's keys what they were; returns the commit_ts, None if nothing differed."""
+    diff = await client.diff(agent_id, at, prefix=prefix, namespace=namespace)
+    if not diff:
+        return None
+    keys = [change.key for change in diff.keys]
+    check_unmanaged("partial restore" if prefix else "restore", agent_id, keys)
+    causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
+    reason = metadata.get("reason") or f"restore of commit {diff.a}"
+    metadata = {"caused_by": _latest(causes), **metadata, "reason": reason}
+    async with client.begin_transaction(namespace=namespace, **metadata) as tx:
+        if claim is not None:
+            tx.require(claim)
+        # Also keys that did not differ, or were not there: others may write to them meanwhile.
+        tx._require_unwritten(agent_id, prefix, diff.b)
+        before = await client.get_many(agent_id, keys, namespace, at=diff.a, verified=True)
+        advice = "leave the key out by prefix=, or delete it first"
+        await _write_back(client, tx, agent_id, before, diff.a, advice)
+    return tx.commit_ts
+
+
+def _latest(causes: set[int]) -> list[int]:
+    """The latest causes, as many as a commit can name; `explain` finds the earlier ones by them."""
+    written = causes - {0}
+    return sorted(written)[-METADATA_CAUSES_MAX:]
+
+
+async def _write_back(
+    client: AsyncStatehouse,
+    tx: AsyncTransaction,
+    agent_id: str,
+    before: dict[str, StateResult],
+    at: int,
+    advice: str,
+) -> None:
+    """Writes the values that keys had at a commit_ts; a ttl begins anew.
+
+    advice: ends the error for an erased one.
+    """
+    if erased := [key for key, one in before.items() if one.erased]:
+        raise InvalidRequestError(
+            f"what key {erased[0]!r} held at commit {at} was erased, so it cannot come back; "
+            f"{advice}"
+        )
+    live = [key for key, one in before.items() if one.exists]
+    ttls: dict[str, timedelta] = {}
+    if live:
+        fields = {"agent_id": agent_id, "keys": live, "at": at, "preview_bytes": 0}
+        request = client._request(GetManyRequest, tx.namespace, with_ttl=True, **fields)
+        ttls = await client._session.run(reads.get_ttls, request)
+    for key, one in before.items():
+        if one.exists:
+            tx.write(agent_id, key, one.value, ttl=ttls.get(key))
+        else:
+            tx.delete(agent_id, key)

@@ -1,0 +1,153 @@
+"""Reads the status of the cluster and changes its members."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from statehouse_proto.v2 import cluster_pb2 as cluster
+
+from statehouse._calls import reads
+from statehouse._session.retry import ATTEMPT_TIMEOUT_S
+from statehouse._transport.failure import FailedAttempt
+from statehouse._wire import decode
+from statehouse.errors import (
+    ConnectionError,
+    ServerError,
+    StatehouseError,
+    UnavailableError,
+)
+from statehouse.models.cluster import Leader
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Collection, Iterable
+
+    from statehouse._session.session import Session
+    from statehouse.models.cluster import Member, NodeStatus, StateCopy
+
+
+HEALTH_WAIT_S: Final = 5.0
+"""How long `health` waits while nodes answer but none of them serves."""
+
+HEALTH_PAUSE_S: Final = 0.1
+
+
+async def status(session: Session, address: str | None) -> NodeStatus:
+    """The status of the node at this address, whatever its cluster is, or of any node of ours."""
+    if address is not None:
+        timeout_s = min(2 * ATTEMPT_TIMEOUT_S, session.timeout_s)
+        return decode.status_of(await session.status_of(address, timeout_s), address)
+
+    async def attempt(node: str, _: object, request: Any, timeout_s: float) -> NodeStatus:
+        return decode.status_of(await session.call("Status", request, node, timeout_s), node)
+
+    node_status: NodeStatus = await session.unary(
+        "Status", cluster.StatusRequest(), stale=True, attempt=attempt
+    )
+    if node_status.lifecycle != "serving":
+        node_status = await _status_of_member(session) or node_status
+    session.learn_members([member.client_address for member in node_status.members])
+    return node_status
+
+
+async def _status_of_member(session: Session) -> NodeStatus | None:
+    """The status of a node that serves: others may have an old list of members."""
+    for address in session.addresses():
+        with suppress(StatehouseError):
+            found = await _node_status(session, address, ATTEMPT_TIMEOUT_S)
+            if found.lifecycle == "serving":
+                return found
+    return None
+
+
+async def health(session: Session) -> str:
+    """ "ok" if a node serves and knows a leader; waits a few seconds for one that starts."""
+    deadline_s = time.monotonic() + min(HEALTH_WAIT_S, session.timeout_s)
+    timeout_s = min(ATTEMPT_TIMEOUT_S, session.timeout_s)
+    while True:
+        reasons, answered = [], False
+        for address in session.addresses():
+            try:
+                node = await _node_status(session, address, timeout_s)
+            except UnavailableError as error:
+                reasons.append(str(error))
+                continue
+            if node.lifecycle == "serving" and node.leader_name:
+                return "ok"
+            answered = True
+            leader = node.leader_name or "no leader"
+            reasons.append(f"{address} is {node.lifecycle} and knows {leader}")
+        if not answered or time.monotonic() >= deadline_s:
+            raise ConnectionError(_together(reasons))
+        await session.sleep(HEALTH_PAUSE_S)
+
+
+def _together(reasons: list[str]) -> str:
+    """What each node's reason says, and then once what they all advise."""
+    parts = sorted((reason.partition("; ") for reason in reasons), key=lambda part: bool(part[2]))
+    advice = dict.fromkeys(part[2] for part in parts if part[2])
+    return "; ".join([part[0] for part in parts] + list(advice))
+
+
+async def _node_status(session: Session, address: str, timeout_s: float) -> NodeStatus:
+    response = await session.call_node("Status", address, cluster.StatusRequest(), timeout_s)
+    return decode.status_of(response, address)
+
+
+async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iterable[Any], None]:
+    """Yields progress until the node at this peer address votes."""
+    request = cluster.AddMemberRequest(peer_address=peer_address)
+    retry = session.retry_state("AddMember")
+    while True:
+        address = await session.choose_node(retry, leader=True)
+        started = False
+        try:
+            async with aclosing(session.stream("AddMember", address, request)) as messages:
+                async for message in messages:
+                    started = True
+                    yield (decode.progress_of(message),)
+            return
+        except FailedAttempt as failure:
+            session.note_failure(address, failure)
+            if started and isinstance(failure.error, UnavailableError):
+                raise UnavailableError(
+                    "the addition was interrupted and may still go on: look at the cluster's status"
+                    f" ({failure.error})"
+                ) from None
+            if started:
+                raise failure.error from None
+            await session.pause_or_raise(retry, failure)
+
+
+async def remove_member(session: Session, name: str) -> list[Member]:
+    """Removes a member; returns those that remain."""
+    request = cluster.RemoveMemberRequest(name=name)
+    return list(decode.as_read((await reads.ask(session, request)).members))
+
+
+async def transfer_leadership(session: Session, name: str | None) -> Leader:
+    """Transfers leadership to that member, or to the most up-to-date one."""
+    request = cluster.TransferLeadershipRequest(name=name or "")
+    response = await reads.ask(session, request)
+    return Leader(response.leader_name, response.leader_address, response.term)
+
+
+async def copy_state(
+    session: Session, address: str, known: Collection[bytes]
+) -> AsyncGenerator[Iterable[StateCopy | bytes], None]:
+    """Yields what the node at this address copies, then the bytes of its files in order."""
+    request = cluster.CopyStateRequest(known=known)
+    try:
+        async with aclosing(session.stream("CopyState", address, request)) as messages:
+            async for message in messages:
+                if message.HasField("copy"):
+                    yield (decode.as_read(message.copy),)
+                elif message.data:
+                    yield (message.data,)
+    except FailedAttempt as failure:
+        error = failure.error
+        if failure.retry and isinstance(error, ServerError):
+            # A connection that broke in the middle of a message.
+            error = UnavailableError(str(error))
+        raise error from None

@@ -1,0 +1,130 @@
+"""Sends a commit until its outcome is known."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from statehouse_proto.v2 import state_pb2 as state
+from statehouse_proto.varints import varint
+
+from statehouse._transport.failure import FailedAttempt
+from statehouse._wire.commits import OP_ID, field
+from statehouse.errors import OutcomeUnknownError, StatehouseError, TransactionAbortedError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from statehouse._session.ids import Op
+    from statehouse._session.session import Session
+
+
+RENEWALS_MAX: Final = 3
+"""How many new identities one commit may take before it gives up."""
+
+
+class PendingCommit:
+    """One transaction under way; once it is collected, the cluster may forget its op id."""
+
+    _op: Op | None = None
+
+    def __init__(self, session: Session, fields: list[bytes]) -> None:
+        self._session = session
+        self._fields = fields
+        self.uncertain = False
+        """Whether an earlier attempt may have committed it."""
+
+    async def send(self) -> state.CommitResponse:
+        """The response to the commit; raises a TransactionError, chosen by session/retry.py."""
+        session = self._session
+        retry = session.retry_state("Commit", uncertain=self.uncertain)
+        renewals = 0
+        try:
+            while True:
+                op = self._op or (await self._open())
+                request = commit_request(op, session.op_ids.acknowledged_through(op), self._fields)
+                # An interruption (Ctrl-C, a cancelled task) leaves the outcome unknown.
+                self.uncertain = True
+                try:
+                    response: state.CommitResponse = await session.unary(
+                        "Commit", request, retry=retry
+                    )
+                except FailedAttempt as expired:
+                    # Later commits need a new identity, whatever becomes of this one.
+                    session.op_ids.renew(op.identity)
+                    if retry.uncertain:
+                        await session.pause_or_raise(retry, expired)
+                    if renewals == RENEWALS_MAX:
+                        raise _always_expired(expired) from None
+                    renewals += 1
+                    self.uncertain = False
+                    self.finish()
+                else:
+                    self.uncertain = False
+                    return response
+        except StatehouseError:
+            self.uncertain = retry.uncertain
+            raise
+
+    def finish(self) -> None:
+        """Gives the op id up: the cluster may forget its outcome."""
+        op = vars(self).pop("_op", None)
+        if op is not None:
+            self._session.op_ids.close(op)
+
+    __del__ = finish
+
+    async def _open(self) -> Op:
+        op_ids = self._session.op_ids
+        while (op := op_ids.open()) is None:
+            op_ids.begin(await _reached_commit_ts(self._session))
+        # If commit() was called again meanwhile, both must send the same op id.
+        first: Op = vars(self).setdefault("_op", op)
+        if first is not op:
+            op_ids.close(op)
+        return first
+
+
+def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -> bytes:
+    """A CommitRequest of those fields under this op id."""
+    identity = op.identity
+    begin, end = _identity_fields(identity.client_id, identity.born_at)
+    sequence, acknowledged = varint(op.sequence), varint(acknowledged_through)
+    length = varint(len(begin) + len(sequence) + 1 + len(acknowledged) + len(end))
+    return b"".join((OP_ID, length, begin, sequence, b"\x18", acknowledged, end, *fields))
+
+
+@lru_cache(maxsize=64)
+def _identity_fields(client_id: bytes, born_at: int) -> tuple[bytes, bytes]:
+    """The first and last bytes of all op ids of one client."""
+    return field(b"\x0a", client_id) + b"\x10", b"\x20" + varint(born_at)
+
+
+async def _reached_commit_ts(session: Session) -> int:
+    """A commit_ts the cluster has reached; also learns the members, and refuses two clusters.
+
+    Any node will do that knows a leader. One that lags may name a commit_ts that is too old, so
+    after an expiry the leader must answer, to a read of no keys.
+    """
+    try:
+        if session.op_ids.has_expired:
+            read: state.GetManyResponse = await session.unary("GetMany", state.GetManyRequest())
+            return read.served_at
+        status = await session.status()
+        if status.cluster_id and not status.leader_name:
+            # It may be left over from a cluster that was recovered elsewhere.
+            await session.unary("GetMany", state.GetManyRequest())
+            status = await session.status()
+        await session.refuse_mixed_clusters(status)
+    except StatehouseError as error:
+        raise TransactionAbortedError(f"nothing was committed: {error}", error) from None
+    return status.commit_ts
+
+
+def _always_expired(failure: FailedAttempt) -> StatehouseError:
+    cause = failure.error
+    if isinstance(cause, OutcomeUnknownError):
+        cause = StatehouseError(str(cause))
+    return TransactionAbortedError(
+        f"nothing was committed: the cluster refuses every new op id as too old: {cause}", cause
+    )

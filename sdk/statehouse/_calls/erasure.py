@@ -1,0 +1,216 @@
+"""Erases values, and finds the copies that an erasure leaves."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from statehouse_proto.v2 import history_pb2 as wire
+
+from statehouse import errors
+from statehouse._calls import cluster
+from statehouse._calls.erasure_progress import wait_until_cleared
+from statehouse._calls.marks import committed
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse._wire import requests
+from statehouse.models.cluster import Erased, RemainingCopy
+from statehouse.models.events import RemovalMark
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from statehouse._session.session import Session
+    from statehouse.models.events import ErasureMark
+
+_REMAINING_MAX: Final = 100
+_ADVICE: Final = {
+    "ancestor": "the erased agent inherited these values; erase them in this agent, too",
+    "fork": "this fork wrote values of its own; erase them there, or use the `forks` option",
+    "merge": "a merge may have copied the values to or from this agent; erase them there",
+    "newer": "these versions are too new for the `before` option, and may be restored or reverted "
+    "copies; erase without it",
+}
+_REUSED_ADVICE: Final = (
+    "this fork wrote values of its own, and its name was also used by an unrelated agent; an "
+    "erasure covers both, so check its history before you erase it"
+)
+
+
+class ErasureRequest(NamedTuple):
+    """What a user wants to be erased, and how."""
+
+    namespace: str
+    agent_id: str
+    what: ErasureMark
+    reason: str
+    metadata: bytes | None
+    forks: bool
+    remove: bool
+
+
+class _Preview(NamedTuple):
+    own: wire.ErasureReach
+    related: Sequence[wire.ErasureReach]
+
+
+async def dry_run(session: Session, request: ErasureRequest) -> Erased:
+    """Returns what `erase` would do now; writes nothing."""
+    preview = _require_found(request, await _preview(session, request))
+    forks = []
+    kept = []
+    for fork in _forks_to_erase(request, preview):
+        its = await _preview(session, request._replace(agent_id=fork.agent_id))
+        forks.append(replace(_result(request, its.own, 0), dry_run=True))
+        kept += [_as_fork(copy) for copy in its.related if copy.relation == "newer"]
+    erased = {fork.agent for fork in forks}
+    kept += [copy for copy in preview.related if copy.agent_id not in erased]
+    result = replace(_result(request, preview.own, 0), dry_run=True, forks=tuple(forks))
+    return _with_remaining(result, _Preview(preview.own, kept))
+
+
+async def erase(
+    session: Session,
+    request: ErasureRequest,
+    wait_s: float,
+    on_progress: Callable[[Erased], None] | None,
+) -> Erased:
+    """Erases values, and waits until no member has them on its disk."""
+    try:
+        preview = _require_found(request, await _preview(session, request))
+    except errors.PermissionDeniedError:
+        if request.what.key or request.what.prefix:
+            raise
+        # Erasing everything needs no permission to read.
+        preview = _Preview(wire.ErasureReach(agent_id=request.agent_id, incomplete=True), ())
+    members = (await cluster.status(session, None)).members
+    forks: list[Erased] = []
+    try:
+        # Forks first: after a crash the agent is still there, and the call can be repeated.
+        for fork in _forks_to_erase(request, preview):
+            forks += await _erase_fork(session, request, fork)
+        commit_ts = await _commit(session, request, preview.own)
+    except errors.StatehouseError as error:
+        if forks:
+            names = ", ".join(repr(fork.agent) for fork in forks[:5])
+            error.args = (f"{error}; {len(forks)} of its forks were erased before that: {names}",)
+        raise
+    result = replace(_result(request, preview.own, commit_ts), forks=tuple(forks))
+    try:
+        # Copies may have been made since the first preview.
+        result = _with_remaining(result, await _preview(session, request))
+    except errors.StatehouseError:
+        result = replace(_with_remaining(result, preview), incomplete=True)
+
+    def with_progress(progress: Erased) -> Erased:
+        return replace(result, cleared=progress.cleared, waiting=progress.waiting)
+
+    report = None if on_progress is None else lambda progress: on_progress(with_progress(progress))
+    return with_progress(await wait_until_cleared(session, commit_ts, members, wait_s, report))
+
+
+async def _preview(session: Session, request: ErasureRequest) -> _Preview:
+    message = requests.build(
+        wire.PreviewErasureRequest,
+        namespace=request.namespace,
+        agent_id=request.agent_id,
+        erasure=request.what.to_dict(),
+    )
+    agents = [agent for response in await session.collect(message) for agent in response.agents]
+    if not agents:
+        raise errors.AgentNotFoundError(
+            f"namespace {request.namespace!r} never had an agent {request.agent_id!r}, so nothing "
+            "was erased; check their names"
+        )
+    return _Preview(agents[-1], agents[:-1])
+
+
+def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
+    """Rejects a key or a prefix that never existed: a typo must not look like an erasure."""
+    key, prefix = request.what.key, request.what.prefix
+    if (key or prefix) and not preview.own.found:
+        which = f"a key {key!r}" if key else f"a key that begins with {prefix!r}"
+        raise errors.NotFoundError(
+            f"agent {request.agent_id!r} of namespace {request.namespace!r} never had {which}, so "
+            "nothing was erased; check their names"
+        )
+    return preview
+
+
+def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.ErasureReach]:
+    """The forks that need a commit of their own, each before its parent."""
+    return [
+        fork
+        for fork in reversed(preview.related)
+        if request.forks
+        and fork.relation == "fork"
+        and not fork.reused
+        and (fork.key_count or (request.remove and not fork.removed))
+    ]
+
+
+async def _erase_fork(
+    session: Session, request: ErasureRequest, fork: wire.ErasureReach
+) -> list[Erased]:
+    """Returns no result if the caller may not erase the fork; it then counts as a copy."""
+    request = request._replace(agent_id=fork.agent_id)
+    own = (await _preview(session, request)).own
+    try:
+        return [_result(request, own, await _commit(session, request, own))]
+    except errors.PermissionDeniedError:
+        return []
+
+
+async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
+    agent_id, removes = request.agent_id, request.remove and not own.removed
+    tx = TransactionBuffer(request.namespace, None, request.metadata)
+    tx._mark(agent_id, request.what)
+    if removes:
+        tx._mark(agent_id, RemovalMark())
+    advice = "erase again: that does no harm"
+    try:
+        return await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)
+    except errors.AgentNotFoundError:
+        if not removes:
+            raise
+    # Somebody else has removed it.
+    return await _commit(session, request._replace(remove=False), own)
+
+
+def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> Erased:
+    return Erased(
+        commit_ts,
+        cleared=(),
+        waiting=(),
+        namespace=request.namespace,
+        agent=own.agent_id,
+        key=request.what.key,
+        prefix=request.what.prefix,
+        before=request.what.before,
+        reason=request.reason,
+        removed=request.remove,
+        key_count=own.key_count,
+        version_count=own.version_count,
+        keys=tuple(own.keys),
+    )
+
+
+def _as_fork(copy: wire.ErasureReach) -> wire.ErasureReach:
+    copy.relation = "fork"
+    return copy
+
+
+def _with_remaining(result: Erased, preview: _Preview) -> Erased:
+    copies = [copy for copy in preview.related if copy.key_count]
+    remaining = [
+        RemainingCopy(
+            copy.agent_id,
+            copy.relation,
+            copy.key_count,
+            tuple(copy.keys),
+            copy.removed,
+            _REUSED_ADVICE if copy.reused else _ADVICE.get(copy.relation, "erase them there"),
+        )
+        for copy in copies[:_REMAINING_MAX]
+    ]
+    incomplete = preview.own.incomplete or len(copies) > _REMAINING_MAX
+    return replace(result, remaining=tuple(remaining), incomplete=incomplete)

@@ -1,0 +1,83 @@
+"""Waits until every member has removed erased values from its disk, and reports the progress."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from statehouse._calls import cluster
+from statehouse.errors import StatehouseError
+from statehouse.models.cluster import Erased
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from statehouse._session.session import Session
+    from statehouse.models.cluster import Member
+
+_log = logging.getLogger("statehouse")
+
+_POLL_S: Final = 0.25
+_WARN_AFTER_S: Final = 5.0
+"""A longer wait is logged as a warning, which Python shows even if logging is not configured."""
+
+
+async def wait_until_cleared(
+    session: Session,
+    commit_ts: int,
+    members: Sequence[Member],
+    wait_s: float,
+    on_progress: Callable[[Erased], None] | None,
+) -> Erased:
+    """Polls the members until all have confirmed the erasure, or for `wait_s` seconds.
+
+    The erasure has committed, so an unreachable cluster is not an error: its members are pending.
+
+    members: as known before the commit. on_progress: called at once, then whenever the pending
+    members change.
+    """
+    started_s = time.monotonic()
+    progress = Erased(commit_ts, (), tuple(member.name for member in members))
+    reported = warned = None
+    while True:
+        if progress != reported:
+            reported = progress
+            _log.info("%s", _describe(progress))
+            if on_progress is not None:
+                on_progress(progress)
+        with suppress(StatehouseError):
+            members = (await cluster.status(session, None)).members or members
+        progress = await _poll(session, commit_ts, members)
+        waited_s = time.monotonic() - started_s
+        if not progress.waiting or waited_s >= wait_s:
+            return progress
+        if on_progress is None and waited_s >= _WARN_AFTER_S and progress != warned:
+            warned = reported = progress
+            _log.warning("%s", _describe(progress))
+        await session.sleep(_POLL_S)
+
+
+def _describe(progress: Erased) -> str:
+    return (
+        f"the erasure committed at commit_ts {progress.commit_ts}; "
+        f"waiting for the disks of {', '.join(progress.waiting)}"
+    )
+
+
+async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> Erased:
+    cleared = [member.name for member in members if await _is_clear(session, member, commit_ts)]
+    waiting = [member.name for member in members if member.name not in cleared]
+    return Erased(commit_ts, tuple(cleared), tuple(waiting))
+
+
+async def _is_clear(session: Session, member: Member, commit_ts: int) -> bool:
+    # Seen from this client, the member's address may lead nowhere, or to another node: after a
+    # restart on another port, or behind a port mapping. The client's own endpoint may still be it.
+    for address in (member.client_address, None):
+        with suppress(StatehouseError):
+            status = await cluster.status(session, address)
+            if status.node_uuid == member.node_uuid:
+                return status.erased_through >= commit_ts
+    return False

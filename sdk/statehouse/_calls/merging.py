@@ -1,0 +1,389 @@
+"""Merges one agent into another."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from statehouse_proto.v2 import history_pb2 as wire
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse import errors
+from statehouse._calls import history, reads, replay
+from statehouse._calls.marks import committed
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._wire import requests
+from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.managed import check_unmanaged
+from statehouse.models.ancestry import (
+    Ancestry,
+    KeyRange,
+    Part,
+    State,
+    common_states,
+    newest_first,
+    uniform_ranges,
+)
+from statehouse.models.diff import ABSENT, value_or_absent
+from statehouse.models.events import ErasureMark
+from statehouse.models.history import Lineage
+from statehouse.models.merge import KeyValues, Merge, merge
+from statehouse.models.merge_steps import merge_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from datetime import timedelta
+
+    from statehouse._session.session import Session
+    from statehouse.models.diff import Diff
+    from statehouse.models.merge import Choices, MergedKey, Outcome
+    from statehouse.models.merge_steps import MergeStep
+    from statehouse.models.state import At
+
+
+Bases = tuple[State, ...]
+"""The newest states that both sides contain, the latest first; none contains another."""
+
+
+class MergeRequest(NamedTuple):
+    """What a user wants to be merged, and how."""
+
+    namespace: str
+    source: str
+    target: str
+    choices: Choices
+    metadata: bytes | None = None
+    dry_run: bool = False
+    prefix: str = ""
+    source_at: At | None = None
+    atomic: bool = True
+    """Whether all must be merged by one commit."""
+
+
+async def merge_agents(session: Session, request: MergeRequest) -> Merge:
+    """Merges; starts again when the target was written to meanwhile."""
+    source_ts = None
+    if request.source_at is not None:
+        point = requests.resolve(request.namespace, request.source, request.source_at)
+        source_ts = (await history.resolve(session, point)).commit_ts
+    merging = _Merging(session, request, source_ts)
+    retry = ConflictRetry(TRANSACT_ATTEMPTS, session.deadline_s())
+    while True:
+        try:
+            return await merging.attempt()
+        except errors.TrimmedError as error:
+            raise merging.trimmed(error) from error
+        except errors.ConflictError as error:
+            pause_s = retry.pause_s(time.monotonic(), session.jitter())
+            if pause_s is None:
+                raise
+            merging.learn_versions(error)
+        await session.sleep(pause_s)
+
+
+class _Merging:
+    """One merge: its attempts, and what they have committed."""
+
+    def __init__(self, session: Session, request: MergeRequest, source_ts: int | None) -> None:
+        self._session = session
+        self._request = request
+        self._source_ts = source_ts
+        self._keys = KeyRange.of_prefix(request.prefix)
+        self._written: tuple[MergedKey, ...] = ()
+        self._commit_ts: int | None = None
+        self._label_versions: dict[str, int] = {}
+        """Versions of the target's labels, with those of deleted ones, which no list shows."""
+        self._ancestries: dict[State, Ancestry] = {}
+
+    def learn_versions(self, error: errors.ConflictError) -> None:
+        """Notes the versions of labels that caused a conflict."""
+        for conflict in error.conflicts:
+            if conflict.key.startswith("label "):
+                name = conflict.key.removeprefix("label ")
+                self._label_versions[name] = conflict.actual_version
+
+    async def attempt(self) -> Merge:
+        """Merges what is not merged yet; ConflictError if the target changes meanwhile."""
+        request = self._request
+        now = (await history.now(self._session, request.namespace)).commit_ts
+        source = State(request.source, now if self._source_ts is None else self._source_ts)
+        target = State(request.target, now)
+        groups = await self._ranges_by_bases(source, target)
+        base = max((bases[0] for bases in groups), key=lambda state: state.commit_ts)
+        keys: list[KeyValues] = []
+        for bases, ranges in groups.items():
+            keys += await self._changes(bases, ranges, source, target)
+        keys.sort(key=lambda one: one.key)
+        check_unmanaged("merge", request.target, (change.key for change in keys))
+        outcome = merge(keys, request.choices)
+        if request.dry_run:
+            return self._result(base, source, now, outcome)
+        if outcome.conflicts:
+            raise self._undecided(outcome)
+        if keys or await self._has_news(source, target):
+            steps = merge_steps(
+                outcome.written,
+                self._ancestries[source],
+                self._ancestries[target],
+                self._keys,
+                namespace=request.namespace,
+                atomic=request.atomic,
+            )
+            for step in steps:
+                await self._commit(step, base, source, now)
+        return self._result(base, source, now, outcome)
+
+    def _result(self, base: State, source: State, now: int, outcome: Outcome) -> Merge:
+        return Merge(
+            source=source.agent_id,
+            target=self._request.target,
+            base_agent_id=base.agent_id,
+            base_ts=base.commit_ts,
+            source_ts=source.commit_ts,
+            target_ts=now,
+            written=outcome.written if self._request.dry_run else self._written,
+            conflicts=outcome.conflicts,
+            commit_ts=self._commit_ts,
+        )
+
+    def _undecided(self, outcome: Outcome) -> errors.MergeConflictError:
+        conflicts, request = outcome.conflicts, self._request
+        listed = "; ".join(str(conflict) for conflict in conflicts[:8])
+        more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
+        return errors.MergeConflictError(
+            f"{self._progress()}: {request.source!r} and {request.target!r} both changed"
+            f" {listed}{more}; say with choose= or resolve= which counts",
+            conflicts,
+        )
+
+    def trimmed(self, error: errors.TrimmedError) -> errors.TrimmedError:
+        """Returns the error for a merge that needs a state which is no longer retained."""
+        request = self._request
+        needed = "their merge base" + ("" if request.source_at is None else " or source_at")
+        return errors.TrimmedError(
+            f"{self._progress()}: merging {request.source!r} into {request.target!r} needs"
+            f" {needed}, which retention has trimmed; compare them with diff and write the keys"
+            " that you want",
+            error.earliest,
+        )
+
+    def _progress(self) -> str:
+        if self._commit_ts is None:
+            return "nothing was merged"
+        return f"only a part was merged, last by commit_ts {self._commit_ts}"
+
+    # -- Bases
+
+    async def _ranges_by_bases(self, source: State, target: State) -> dict[Bases, list[KeyRange]]:
+        """The keys to merge, by the bases that count for them."""
+        one, other = await self._ancestry(source), await self._ancestry(target)
+        self._label_versions |= other.label_versions
+        groups: dict[Bases, list[KeyRange]] = {}
+        for keys in uniform_ranges(self._keys, one, other):
+            bases = await self._newest(one, other, keys.start)
+            if not bases:
+                raise errors.UnrelatedAgentsError(
+                    f"agents {source.agent_id!r} and {target.agent_id!r} have no common ancestor:"
+                    " fork one from the other, then merge"
+                )
+            groups.setdefault(bases, []).append(keys)
+        return groups
+
+    async def _newest(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
+        """The states that both sides contain, without those that a newer one contains."""
+        points = source.points(key), target.points(key)
+        latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
+        common = common_states(*points)
+        bases: Bases = ()
+        contained: dict[str, int] = {}
+        while common:
+            base, *common = common
+            if await self._is_unchanged(base, contained.get(base.agent_id)):
+                continue
+            later = State(base.agent_id, latest[base.agent_id])
+            removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
+            if removed_at > base.commit_ts:
+                # The name was used anew. Both may contain a state of the agent before.
+                earlier = [
+                    await self._point_before(side, later.agent_id, removed_at, key)
+                    for side in (source, target)
+                ]
+                latest[later.agent_id] = max(earlier)
+                if min(earlier):
+                    common.append(State(later.agent_id, min(earlier)))
+                    common.sort(key=newest_first)
+                continue
+            bases += (base,)
+            if common:
+                for agent_id, point in (await self._ancestry(base)).points(key).items():
+                    contained[agent_id] = max(point, contained.get(agent_id, -1))
+                common = [one for one in common if contained.get(one.agent_id, -1) < one.commit_ts]
+        return bases
+
+    async def _is_unchanged(self, state: State, since: int | None) -> bool:
+        """Whether nothing was written to an agent between a commit_ts and one of its states."""
+        if since is None or await self._last_commit(state) > since:
+            return False
+        # Retention may have trimmed the events. A base that is too old would undo deletions.
+        return not (await self._diff(State(state.agent_id, since), state)).keys
+
+    async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
+        """The last point before `commit_ts` up to where a side contains an agent; 0: none."""
+        point = side.point_before(agent_id, commit_ts, key)
+        # Merges of the later agent of this name have moved the label, here and in others that were
+        # merged into this one. At that moment they had it still.
+        for other_id, through in side.points(key).items():
+            if other_id == agent_id:
+                continue
+            then = await self._ancestry(State(other_id, min(through, commit_ts)))
+            earlier = then.point_before(agent_id, commit_ts, key)
+            if earlier > point and await self._is_one_life(other_id, commit_ts, through):
+                point = earlier
+        return point
+
+    async def _is_one_life(self, agent_id: str, first: int, last: int) -> bool:
+        """Whether the name was not used anew between the two."""
+        return last <= first or (await self._ancestry(State(agent_id, last))).removed_at < first
+
+    async def _last_commit(self, state: State) -> int:
+        """The last commit that wrote to the agent by then; 0 if there was none."""
+        namespace, end_ts = self._request.namespace, state.commit_ts
+        while True:
+            request = requests.replay(namespace, state.agent_id, None, end_ts, last=1)
+            async with aclosing(replay.events(self._session, request)) as batches:
+                events = [event async for batch in batches for event in batch]
+            if not events:
+                return 0
+            mark = events[-1].operations[0].mark
+            if not (isinstance(mark, ErasureMark) and mark.through):
+                return int(events[-1].commit_ts)
+            end_ts = events[-1].commit_ts - 1  # That commit wrote to an ancestor.
+
+    async def _ancestry(self, state: State) -> Ancestry:
+        if state not in self._ancestries:
+            namespace = self._request.namespace
+            point: dict[str, Any] = {"agent_id": state.agent_id, "at": state.commit_ts}
+            request = requests.build(wire.LineageRequest, namespace=namespace, **point)
+            listed = requests.build(
+                wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point
+            )
+            lineage = await reads.model(self._session, request, Lineage)
+            labels = await reads.items(self._session, listed, "labels")
+            self._ancestries[state] = Ancestry(state, lineage, labels)
+        return self._ancestries[state]
+
+    async def _has_news(self, source: State, target: State) -> bool:
+        """Whether the source has commits that the target does not contain.
+
+        They must be recorded even if no key differs in the end: a key that the source wrote and
+        deleted again may come to the target from a third agent, which has not seen the deletion.
+        """
+        last_ts = await self._last_commit(source)
+        last = Part(State(source.agent_id, last_ts), self._keys)
+        is_written = last_ts > self._ancestries[source].forked_at
+        return is_written and not self._ancestries[target].contains(last)
+
+    # -- Changes
+
+    async def _changes(
+        self, bases: Bases, ranges: list[KeyRange], source: State, target: State
+    ) -> list[KeyValues]:
+        """What each key holds that the source changed, within the ranges."""
+        diffs = [(await self._diff(base, source), await self._diff(base, target)) for base in bases]
+        found = changed_keys(diffs)
+        changes = [one for one in found if any(keys.covers(one.key) for keys in ranges)]
+        # Some are new. Others are missing in a base and in the target because they were erased.
+        added = [one.key for one in changes if one.target is ABSENT and one.source is not ABSENT]
+        erased = {key for base in bases for key in await self._erased(base, added)}
+        return [one._replace(is_erased=one.key in erased) for one in changes]
+
+    async def _erased(self, at: State, keys: list[str]) -> set[str]:
+        """Those of the keys that held a value then which was erased since."""
+        found: set[str] = set()
+        for start in range(0, len(keys), GET_MANY_KEYS_MAX):
+            request = self._without_values(at, keys[start : start + GET_MANY_KEYS_MAX])
+            found |= {one.key for one in await reads.get_many(self._session, request) if one.erased}
+        return found
+
+    def _without_values(self, at: State, keys: list[str], **more: bool) -> state.GetManyRequest:
+        return requests.build(
+            state.GetManyRequest,
+            namespace=self._request.namespace,
+            agent_id=at.agent_id,
+            keys=keys,
+            at=at.commit_ts,
+            preview_bytes=0,
+            **more,
+        )
+
+    async def _diff(self, base: State, side: State) -> Diff:
+        request = requests.build(
+            wire.DiffRequest,
+            namespace=self._request.namespace,
+            agent_id=base.agent_id,
+            a=base.commit_ts,
+            other_agent_id=side.agent_id,
+            b=side.commit_ts,
+            prefix=self._request.prefix,
+        )
+        return await history.diff(self._session, request)
+
+    # -- Commits
+
+    async def _commit(self, step: MergeStep, base: State, source: State, now: int) -> None:
+        request, versions = self._request, self._label_versions
+        metadata = _metadata(request.metadata, base, source)
+        tx = TransactionBuffer(request.namespace, None, metadata)
+        ttls = await self._ttls(step, source)
+        for merged in step.written:
+            if merged.value is ABSENT:
+                tx.delete(request.target, merged.key, if_unchanged_since=now)
+            else:
+                ttl = ttls.get(merged.key)
+                tx.write(request.target, merged.key, merged.value, ttl=ttl, if_unchanged_since=now)
+        for label in step.labels:
+            tx._mark(request.target, label, if_version=versions.get(label.name, 0))
+        advice = "merge again: it goes on from there"
+        try:
+            self._commit_ts = await committed(self._session, tx, "the merge", advice)
+        except errors.TooLargeError as error:
+            if error.limit_name == "transaction_bytes_max":
+                advice = "merge with atomic=False, or a prefix= at a time"
+                error.args = (f"the merge does not fit into one transaction ({error}); {advice}",)
+            raise
+        self._written += step.written
+        names = [label.name for label in step.labels]
+        versions.update(zip(names, tx.versions[len(step.written) :], strict=True))
+
+    async def _ttls(self, step: MergeStep, source: State) -> dict[str, timedelta]:
+        """For how long the source had written the values that are brought over unchanged."""
+        taken = [one.key for one in step.written if one.how.endswith("source")]
+        if not taken:
+            return {}
+        request = self._without_values(source, taken, with_ttl=True)
+        return await reads.get_ttls(self._session, request)
+
+
+def changed_keys(diffs: Sequence[tuple[Diff, Diff]]) -> Iterator[KeyValues]:
+    """The keys that the source changed, from what source and target changed since each base."""
+    by_source = [{change.key: change for change in theirs.keys} for theirs, _ in diffs]
+    by_target = [{change.key: change for change in ours.keys} for _, ours in diffs]
+    for key in dict.fromkeys(chain.from_iterable(by_source)):
+        source = next(value_or_absent(side[key].after) for side in by_source if key in side)
+        bases = tuple(
+            value_or_absent(side[key].before) if key in side else source for side in by_source
+        )
+        afters = (value_or_absent(side[key].after) for side in by_target if key in side)
+        yield KeyValues(key, bases, source, next(afters, bases[0]))
+
+
+def _metadata(given: bytes | None, base: State, source: State) -> bytes:
+    metadata = state.Metadata.FromString(given or b"")
+    metadata.extra["merge.source"] = source.agent_id
+    metadata.extra["merge.source_ts"] = str(source.commit_ts)
+    metadata.extra["merge.base"] = base.agent_id
+    metadata.extra["merge.base_ts"] = str(base.commit_ts)
+    return metadata.SerializeToString()

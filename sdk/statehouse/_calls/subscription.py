@@ -1,0 +1,116 @@
+"""Moves the cursor of a subscription."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Self
+
+from statehouse import errors
+from statehouse._calls import history, replay
+from statehouse._calls.marks import committed
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse._wire import requests
+from statehouse.models.events import CursorMark, ReplayEvent
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterable
+
+    from statehouse._session.session import Session
+
+
+class SubscriptionReader:
+    """The part of a subscription that both clients share: its cursor, as this reader knows it."""
+
+    _last_move: TransactionBuffer | None = None
+
+    def __init__(self, namespace: str, name: str, agent_id: str, prefix: str) -> None:
+        self.namespace = namespace
+        self.name = requests.checked_name(name, "name")
+        self.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
+        self.prefix = requests.checked_name(prefix, "prefix", empty=True)
+        self.position = 0
+        """Everything in scope up to this commit_ts is acknowledged."""
+        self.version = 0
+        """The version of the cursor's record."""
+        self.closed = False
+
+    def acknowledgement_of(self, event: ReplayEvent | int) -> int | None:
+        """The position that acknowledges an event; None if it is already acknowledged."""
+        self._check_open()
+        position = event.commit_ts if isinstance(event, ReplayEvent) else event
+        requests.checked_number(position, "the commit_ts to acknowledge")
+        return position if position > self.position else None
+
+    def mark_at(self, position: int) -> CursorMark:
+        """The mark that moves the cursor to this position."""
+        return CursorMark(self.name, position, self.agent_id, self.prefix)
+
+    def acknowledged(self, position: int, version: int) -> None:
+        """Records that a commit of this reader moved the cursor."""
+        if version > self.version:
+            self.position, self.version = position, version
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise errors.StatehouseError(f"subscription {self.name!r} is closed; subscribe anew")
+
+    def __repr__(self) -> str:
+        scope = f"{self.agent_id or 'all agents'} {self.prefix}".strip()
+        return f"<{type(self).__name__} {self.name!r} of {scope}: through {self.position}>"
+
+    async def _start(self, session: Session, start: int | None) -> Self:
+        """Takes over the cursor, or makes it if it does not exist."""
+        if start is not None:
+            requests.checked_number(start, "start")
+        while True:
+            cursor = await history.cursor(session, self.namespace, self.name)
+            if cursor.exists:
+                self._check_scope(cursor.agent_id, cursor.prefix)
+                self.position, self.version = cursor.through, cursor.version
+                return self
+            position = start
+            if position is None:
+                position = (await history.now(session, self.namespace)).commit_ts
+            try:
+                await self._move(session, position, cursor.version)
+                return self
+            except errors.ConflictError:
+                continue
+
+    async def _acknowledge_event(self, session: Session, event: ReplayEvent | int) -> int:
+        if self._last_move is not None and self._last_move._is_in_doubt():
+            # The next commit needs the cursor's version, so first learn whether it moved.
+            try:
+                await self._send(session, self._last_move)
+            except errors.OutcomeUnknownError as error:
+                if not error.is_final:
+                    raise
+                # The next one tells: it is refused if the cursor did move.
+        position = self.acknowledgement_of(event)
+        if position is not None:
+            await self._move(session, position, self.version)
+        return self.position
+
+    async def _move(self, session: Session, position: int, version: int) -> None:
+        tx = TransactionBuffer(self.namespace, None, None)
+        self.version = version
+        tx._acknowledge(self, self.mark_at(position))
+        await self._send(session, tx)
+
+    async def _send(self, session: Session, tx: TransactionBuffer) -> None:
+        self._last_move = tx
+        what = f"the move of cursor {self.name!r}"
+        await committed(session, tx, what, "acknowledge again to learn it")
+
+    def _follow(self, session: Session) -> AsyncGenerator[Iterable[Any], None]:
+        self._check_open()
+        request = requests.watch(
+            self.namespace, self.agent_id, self.prefix, self.position, stale=False
+        )
+        return replay.events(session, request, progress=True)
+
+    def _check_scope(self, agent_id: str, prefix: str) -> None:
+        if (agent_id, prefix) != (self.agent_id, self.prefix):
+            raise errors.InvalidRequestError(
+                f"cursor {self.name!r} follows agent {agent_id!r}, prefix {prefix!r}, not agent"
+                f" {self.agent_id!r}, prefix {self.prefix!r}; take another name, or delete it"
+            )

@@ -1,0 +1,75 @@
+"""Renews leases from a thread while the event loop that should renew them is blocked."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from statehouse._session.drivers import BlockingSession
+    from statehouse._session.session import Session
+    from statehouse.models.leases import HeldLease
+
+    Renew = Callable[[Session, HeldLease], Coroutine[Any, Any, float | None]]
+
+_OVERDUE: Final = 0.45
+"""The fraction of its ttl after which a lease is renewed here; the event loop does it at 1/3."""
+
+
+class Watchdog:
+    """One thread for all watched leases. It connects only once a renewal is overdue."""
+
+    def __init__(self, connect: Callable[[], BlockingSession]) -> None:
+        self._connect = connect
+        self._watched: dict[object, tuple[Renew, tuple[HeldLease, ...]]] = {}
+        self._changed = threading.Condition()
+        self._is_running = False
+
+    @contextmanager
+    def watch(self, renew: Renew, *leases: HeldLease) -> Iterator[None]:
+        """Keeps the leases alive for the duration of the block."""
+        handle = object()
+        with self._changed:
+            if not self._is_running:
+                threading.Thread(target=self._work, name="statehouse-watchdog", daemon=True).start()
+                self._is_running = True
+            self._watched[handle] = renew, leases
+            self._changed.notify()
+        try:
+            yield
+        finally:
+            with self._changed:
+                del self._watched[handle]
+                if not self._watched:
+                    self._changed.notify()
+
+    def _work(self) -> None:
+        with ExitStack() as stack:
+            session = None
+            while overdue := self._wait_for_overdue():
+                session = session or stack.enter_context(closing(self._connect()))
+                pauses = [session.run(renew, lease) or 0.0 for lease, renew in overdue.items()]
+                # Not zero after a failure, so that an unreachable cluster is not hammered.
+                time.sleep(min(pauses))
+
+    def _wait_for_overdue(self) -> dict[HeldLease, Renew]:
+        """Blocks until leases are overdue and returns them; empty: nothing is watched any more."""
+        with self._changed:
+            while self._watched:
+                held = {
+                    lease: renew
+                    for renew, leases in self._watched.values()
+                    for lease in leases
+                    if lease.commit_ts
+                }
+                now_s = time.monotonic()
+                left_s = {lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in held}
+                if overdue := {lease: held[lease] for lease in held if left_s[lease] <= 0}:
+                    return overdue
+                self._changed.wait(min(left_s.values(), default=None))
+            self._is_running = False
+            return {}

@@ -1,0 +1,382 @@
+# Generated from _async/client.py by scripts/generate_sync.py; do not edit.
+"""Connects to a cluster: the client, its transactions and views of the past."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse import config
+from statehouse._calls import cluster, history, leases, reads
+from statehouse._session.drivers import BlockingSession, open_session
+from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._sync import undo
+from statehouse._sync.access import AccessControl
+from statehouse._sync.as_of import AsOf
+from statehouse._sync.effects import Effects
+from statehouse._sync.leases import Claim, Lease
+from statehouse._sync.reads import Reads
+from statehouse._sync.transaction import Transaction
+from statehouse._wire import requests
+from statehouse._wire.requests import checked_name, checked_wait_s
+from statehouse.errors import ConflictError, CursorMovedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from datetime import timedelta
+    from os import PathLike
+
+    from statehouse.models.cluster import (
+        AddProgress,
+        Leader,
+        Member,
+        NodeStatus,
+        StateCopy,
+    )
+    from statehouse.models.events import MetadataFields, TransactionFields
+    from statehouse.models.leases import LeaseHolder
+    from statehouse.models.state import At
+
+
+Request = TypeVar("Request")
+Result = TypeVar("Result")
+
+
+class Statehouse(Reads, AccessControl, Effects):
+    """A client of one cluster; make one and share it among threads.
+
+        with Statehouse("localhost:50051") as client:
+            client.put("scout", "goal", {"find": "water"}, reason="the user asked")
+            goal = client.get("scout", "goal")
+
+    - one key: `put`, `delete`, `create`, `add`, `append`; several, all or none: `begin_transaction`
+    - read, decide and write, without races: `transact`
+    - read: `get`, `get_state`, `scan_prefix`, `snapshot`; with ``at=``, as it was then
+    - how it came so: `replay`, `history`, `explain`, `diff`; what if: `fork`, `merge`
+
+    - url: ``host:port``, or several, in a list or separated by commas (localhost:50051). One live
+      node is enough: the client learns the others from it.
+    - namespace: of calls that name none ("default")
+    - timeout: seconds that each call may take with all its retries (30)
+    - credentials: the file that `statehousectl` made for this user, which has a url, too; "": none
+    - tracing: whether calls make spans of OpenTelemetry (no)
+
+    What is left out comes from the environment, such as STATEHOUSE_URL, else it is the default in
+    brackets. The first call connects.
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str] | None = None,
+        namespace: str | None = None,
+        timeout: float | None = None,
+        *,
+        credentials: str | PathLike[str] | None = None,
+        tracing: bool | None = None,
+    ) -> None:
+        self._config = config.resolve(url, namespace, timeout, os.environ, credentials, tracing)
+        self._session = open_session(BlockingSession, self._config)
+
+    @property
+    def timeout(self) -> float:
+        """Seconds each call may take with all its retries."""
+        return self._config.timeout_s
+
+    # -- the cluster ----------------------------------------------------------------------------
+
+    def health(self) -> str:
+        """ "ok" if a node serves and knows a leader; raises ConnectionError after a few seconds."""
+        return self._session.run(cluster.health)
+
+    def version(self) -> tuple[str, str]:
+        """The version and the git sha of one node."""
+        status = self.cluster_status()
+        return status.version, status.git_sha
+
+    def cluster_status(self, address: str | None = None) -> NodeStatus:
+        """The state of the node at this address, or of any node, and its view of the cluster."""
+        return self._session.run(cluster.status, address)
+
+    def add_member(self, peer_address: str) -> Iterator[AddProgress]:
+        """Adds the node at this peer address; yields progress until it votes."""
+        return self._session.iterate(cluster.add_member, peer_address)
+
+    def remove_member(self, name: str) -> list[Member]:
+        """Removes a member; returns those that remain."""
+        return self._session.run(cluster.remove_member, name)
+
+    def copy_state(
+        self, address: str, known: Collection[bytes] = ()
+    ) -> Iterator[StateCopy | bytes]:
+        """Copies the state of one node: yields what it copies, then the bytes of the files.
+
+        known: fingerprints of tables to leave out. `statehousectl backup` makes a file of it.
+        """
+        return self._session.iterate(cluster.copy_state, address, known)
+
+    def transfer_leadership(self, name: str | None = None) -> Leader:
+        """Makes this member, or the most up-to-date one, the leader; returns the new leader."""
+        return self._session.run(cluster.transfer_leadership, name)
+
+    # -- transactions ---------------------------------------------------------------------------
+
+    def begin_transaction(
+        self,
+        timeout_ms: int | None = None,
+        namespace: str | None = None,
+        *,
+        actor: str = "",
+        reason: str = "",
+        run_id: str = "",
+        tool_call_id: str = "",
+        caused_by: int | Sequence[int] = (),
+        extra: Mapping[str, str] | None = None,
+        verified: bool = False,
+    ) -> Transaction:
+        """A new transaction; sends nothing. After timeout_ms it can no longer be committed.
+
+        verified: what it reads is proven, as `get_state` tells. The other arguments are stored with
+        the event: who, why, in which run, by which tool call, caused by which earlier commit_ts,
+        and free-form strings.
+        """
+        metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
+        return Transaction(
+            self._session, self._namespace(namespace), timeout_ms, metadata, verified
+        )
+
+    def transact(
+        self,
+        fn: Callable[[Transaction], Result],
+        *,
+        attempts: int = TRANSACT_ATTEMPTS,
+        timeout: float | None = None,
+        namespace: str | None = None,
+        **metadata: Unpack[TransactionFields],
+    ) -> Result:
+        """Runs ``fn(tx)`` and commits; after a conflict, runs it again in a new transaction.
+
+        Read with ``tx.get`` what the writes depend on: all reads of one run see the state at
+        one commit_ts. fn may run several times, so it must have no other effect. When `attempts`
+        or `timeout` (seconds) are used up, raises the last ConflictError; any other error at once.
+        """
+        timeout_s = self.timeout if timeout is None else checked_wait_s(timeout, "timeout")
+        retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
+        while True:
+            try:
+                with self.begin_transaction(namespace=namespace, **metadata) as tx:
+                    result = self._session.result_of(fn(tx))
+                return result
+            except CursorMovedError:
+                raise  # running fn again cannot move the subscription on
+            except ConflictError:
+                pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
+                if pause_s is None:
+                    raise
+            time.sleep(pause_s)
+
+    def put(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        namespace: str | None = None,
+        *,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Writes one key in a transaction of its own; returns the commit_ts.
+
+        ttl: seconds after which the value is deleted. metadata: ``actor=``, ``reason=`` and what
+        else `begin_transaction` stores with the event.
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.write(agent_id, key, value, ttl=ttl)
+        return tx.commit_ts
+
+    def delete(
+        self,
+        agent_id: str,
+        key: str,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Deletes one key in a transaction of its own; returns the commit_ts. Its past stays."""
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.delete(agent_id, key)
+        return tx.commit_ts
+
+    def append(
+        self,
+        agent_id: str,
+        prefix: str,
+        value: Any,
+        namespace: str | None = None,
+        *,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> str:
+        """Writes a value to a new key behind all others appended to the prefix; returns the key."""
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.append(agent_id, prefix, value, ttl=ttl)
+        return str(tx.results[0])
+
+    def add(
+        self,
+        agent_id: str,
+        key: str,
+        number: int = 1,
+        namespace: str | None = None,
+        *,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Adds a whole number to that of a key, 0 if it is absent; returns the sum."""
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.add(agent_id, key, number, ttl=ttl)
+        return int(tx.results[0] or 0)
+
+    def create(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        namespace: str | None = None,
+        *,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> bool:
+        """Writes one key unless it holds a value; returns whether it wrote."""
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.create(agent_id, key, value, ttl=ttl)
+        return bool(tx.results[0])
+
+    def revert(
+        self,
+        agent_id: str,
+        commit_ts: int,
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Takes back what one commit did to the agent's keys, in a new commit; returns that one's.
+
+        Raises ConflictError, which names the keys, where one was written to since. The ttl of a
+        value begins anew. Raises ManagedKeyError if it would corrupt an integration's data.
+        """
+        return undo.revert(self, agent_id, commit_ts, namespace, metadata)
+
+    def restore(
+        self,
+        agent_id: str,
+        at: At,
+        *,
+        prefix: str = "",
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int | None:
+        """Makes the agent's keys what they were `at` a point, in a new commit; returns that one's.
+
+        None: nothing differed. prefix: only keys with this prefix. The ttl of a value begins anew.
+        Raises ConflictError if such keys are written to meanwhile, TooLargeError if they do not fit
+        into one transaction, ManagedKeyError if it would corrupt an integration's data.
+        """
+        return undo.restore(self, agent_id, at, prefix, namespace, metadata)
+
+    # -- leases ---------------------------------------------------------------------------------
+
+    def lease(
+        self,
+        agent_id: str,
+        name: str,
+        ttl: float | timedelta = 10.0,
+        *,
+        wait_s: float | None = None,
+        holder: str | None = None,
+        namespace: str | None = None,
+    ) -> Lease:
+        """A name of the agent that one holder has at a time; ``with`` takes it.
+
+        ttl: seconds after which it ends if its holder is silent. wait_s: how long to wait for
+        another holder, by default the client's timeout; then LeaseHeldError is raised. holder: what
+        others are told, by default this host and process.
+        """
+        name = checked_name(name, "name")
+        return Lease(self, agent_id, name, ttl, wait_s, holder, namespace)
+
+    def claim(
+        self,
+        agent_id: str,
+        ttl: float | timedelta = 10.0,
+        *,
+        wait_s: float | None = None,
+        holder: str | None = None,
+        namespace: str | None = None,
+    ) -> Claim:
+        """The agent itself, as a lease: while it lasts, only its holder writes the agent.
+
+        Others get StaleOwnerError, but may write keys that begin with ``inbox/``.
+        """
+        return Claim(self, agent_id, "", ttl, wait_s, holder, namespace)
+
+    def leases(
+        self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
+    ) -> list[LeaseHolder]:
+        """Who holds what now: of one agent, or of all in the namespace."""
+        fields = {} if agent_id is None else {"agent_id": agent_id}
+        request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
+        return self._session.run(reads.items, request, "leases")
+
+    def end_lease(
+        self,
+        agent_id: str,
+        name: str = "",
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Ends a lease, or without a name the claim of the agent, whoever holds it.
+
+        Returns the commit_ts. The holder's next transaction that requires it fails. Raises
+        LeaseLostError or StaleOwnerError if nobody holds it.
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(leases.end, tx, agent_id, name)
+
+    # -- points ---------------------------------------------------------------------------------
+
+    def as_of(
+        self,
+        t: At | None,
+        agent_id: str | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> AsOf:
+        """A read-only view of everything as it was at `t` (None: now).
+
+        agent_id: the agent that has the label `t`. stale: any node may answer this and all reads of
+        the view, so it works without a majority. Raises FuturePointError, BeforeBeginningError,
+        LabelNotFoundError.
+        """
+        namespace = self._namespace(namespace)
+        request = requests.resolve(namespace, agent_id, t, stale=stale)
+        head = self._session.run(history.resolve, request)
+        return AsOf(self, head, namespace, stale=stale)
+
+    # -- the end --------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Closes all connections; calls under way in other threads fail."""
+        self._session.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Statehouse {','.join(self._config.endpoints)} namespace={self.namespace!r}>"

@@ -1,0 +1,89 @@
+"""Sends the calls of asyncio's tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+import grpc
+
+from statehouse._transport import forked_process, status_codes
+from statehouse._transport.aio_exchange import AsyncExchange
+from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
+from statehouse._transport.failure import Certainty
+
+if TYPE_CHECKING:
+    from statehouse_proto.services import Method
+
+
+_END: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
+"""What a stream gives after its last message."""
+
+
+class AsyncNodeChannel(NodeChannel):
+    """A channel that tasks share."""
+
+    def __init__(
+        self, transport: AsyncTransport, address: str, credentials: grpc.ChannelCredentials | None
+    ) -> None:
+        super().__init__(address, open_channel(grpc.aio, address, credentials))
+        self._transport = transport
+        self._exchange: AsyncExchange | None = None
+
+    def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[Any]:
+        exchange = self._exchange
+        if exchange is None or exchange.ended:
+            exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
+        return exchange.call(field, request, timeout_s)
+
+    async def call_alone(self, method: Method, request: Any, timeout_s: float) -> Any:
+        try:
+            start = self.callable_of(method)
+            return await start(request, timeout=timeout_s, metadata=self.metadata)
+        except asyncio.CancelledError:
+            raise self._transport.cancelled() from None
+
+    async def close(self) -> None:
+        """Calls under way fail."""
+        if self._exchange is not None:
+            await self._exchange.close()
+        await self.grpc_channel.close()
+
+
+class AsyncTransport(ChannelPool[AsyncNodeChannel]):
+    """The channels of one client on one event loop."""
+
+    client = "AsyncStatehouse"
+
+    def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> AsyncNodeChannel:
+        return AsyncNodeChannel(self, address, credentials)
+
+    async def end(self, channel: AsyncNodeChannel) -> None:
+        await channel.close()
+
+    async def read(self, call: Any) -> Any:
+        try:
+            message = await call.read()
+        except asyncio.CancelledError:
+            raise self.cancelled() from None
+        return None if message is _END else message
+
+    async def sleep(self, wait_s: float) -> None:
+        await asyncio.sleep(wait_s)
+
+    async def close(self) -> None:
+        """Closes every channel; calls under way fail, later ones are refused."""
+        if forked_process.is_lost():
+            return
+        for channel in self.take_all():
+            await channel.close()
+        forked_process.closed(self)
+
+    def cancelled(self) -> BaseException:
+        """The error for a cancellation out of gRPC: of the task itself, or of its channel."""
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            return asyncio.CancelledError()
+        if self._closed:
+            return self.client_closed(Certainty.NONE)
+        return status_codes.credentials_changed()

@@ -1,0 +1,74 @@
+"""Sends the calls of threads."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from statehouse._transport import forked_process
+from statehouse._transport.blocking_exchange import Exchange
+from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
+
+if TYPE_CHECKING:
+    from statehouse_proto.services import Method
+
+
+class _NodeChannel(NodeChannel):
+    """A channel that threads share."""
+
+    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
+        super().__init__(address, open_channel(grpc, address, credentials))
+        self._lock = threading.Lock()
+        self._exchange: Exchange | None = None
+
+    def exchange(self) -> Exchange:
+        """The open exchange; a new one when there is none."""
+        with self._lock:
+            if self._exchange is None or self._exchange.ended:
+                self._exchange = Exchange(self.grpc_channel, self.metadata)
+            return self._exchange
+
+    async def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Any:
+        exchange = self._exchange
+        if exchange is None or exchange.ended:
+            exchange = self.exchange()
+        return exchange.call(field, request, timeout_s)
+
+    async def call_alone(self, method: Method, request: Any, timeout_s: float) -> Any:
+        return self.callable_of(method)(request, timeout=timeout_s, metadata=self.metadata)
+
+    def close(self) -> None:
+        """Calls under way fail."""
+        with self._lock:
+            if self._exchange is not None:
+                self._exchange.close()
+        self.grpc_channel.close()
+
+
+class Transport(ChannelPool[_NodeChannel]):
+    """The channels of one client; thread-safe. Its coroutines never suspend."""
+
+    client = "Statehouse"
+
+    def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> _NodeChannel:
+        return _NodeChannel(address, credentials)
+
+    async def end(self, channel: _NodeChannel) -> None:
+        channel.close()
+
+    async def read(self, call: Any) -> Any:
+        return next(call, None)
+
+    async def sleep(self, wait_s: float) -> None:
+        time.sleep(wait_s)
+
+    def close(self) -> None:
+        """Closes every channel; calls under way fail, later ones are refused."""
+        if forked_process.is_lost():
+            return
+        for channel in self.take_all():
+            channel.close()
+        forked_process.closed(self)

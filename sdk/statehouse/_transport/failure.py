@@ -1,0 +1,50 @@
+"""Describes a failed attempt of a call."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from statehouse.errors import StatehouseError
+
+
+class Certainty(Enum):
+    """What a failure proves about the effect of the call."""
+
+    NONE = "this attempt may have had its effect"
+    ATTEMPT = "this attempt had no effect"
+    OPERATION = "no attempt under this op id had an effect, or ever will"
+
+
+class FailedAttempt(Exception):
+    """One attempt of a call failed; never leaves the SDK."""
+
+    def __init__(
+        self,
+        error: StatehouseError,
+        retry: bool,
+        certainty: Certainty,
+        *,
+        reached: bool = True,
+        timed_out: bool = False,
+        broken: bool = False,
+        leader_address: str = "",
+        leader_term: int = 0,
+        needs_new_op_id: bool = False,
+    ) -> None:
+        super().__init__(str(error))
+        self.error = error
+        """Raised to the user when there is no further attempt."""
+        self.retry = retry
+        """Whether another attempt may succeed."""
+        self.certainty = certainty
+        self.reached = reached
+        """Whether a connection was up; False: nothing was sent."""
+        self.timed_out = timed_out
+        self.broken = broken
+        """Whether the connection failed."""
+        self.leader_address = leader_address
+        self.leader_term = leader_term
+        self.needs_new_op_id = needs_new_op_id
+        """The op id is too old, or a program that began as a copy of this one has used it."""

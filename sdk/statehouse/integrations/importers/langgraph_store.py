@@ -1,0 +1,77 @@
+"""Copies the items of LangGraph's official stores for SQLite and PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from statehouse import ConflictError
+from statehouse.integrations.langgraph.store import item_place
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from statehouse import Statehouse
+    from statehouse.integrations.importers.counts import Counts
+    from statehouse.integrations.importers.database import Database
+
+
+def item_rows(database: Database) -> Iterator[Any]:
+    """Each item's namespace, key, value, timestamps and TTL, and the time by the source's clock."""
+    expiry = ", ".join(
+        database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")
+    )
+    return database.query(
+        f"SELECT prefix, key, value, created_at, updated_at, {expiry}, CURRENT_TIMESTAMP FROM store"
+    )
+
+
+def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
+    """Copies an item with its timestamps and remaining TTL, unless it has expired.
+
+    It replaces the copy of an earlier import, but never what the application wrote in Statehouse.
+
+    Raises:
+        ValueError: The row is corrupt, exceeds a limit, or differs from the item in Statehouse.
+    """
+    prefix, name, value, created_at, updated_at, expires_at, ttl_minutes, now = row
+    remaining = None if expires_at is None else _utc(expires_at) - _utc(now)
+    if remaining is not None and remaining.total_seconds() <= 0:
+        counts.expired += 1
+        return
+    value = json.loads(value) if isinstance(value, bytes | str) else value
+    if not isinstance(value, dict):
+        raise ValueError("its value is not a JSON object")
+    # The store's `put` drops "imported".
+    record = {"value": value, "imported": True}
+    times = {"created_at": created_at, "updated_at": updated_at}
+    record |= {field: _utc(time).isoformat() for field, time in times.items() if time}
+    if ttl_minutes is not None:
+        record["ttl_minutes"] = ttl_minutes
+    agent_id, key = item_place(tuple(prefix.split(".")), name)
+    stored = client.get_state(agent_id, key)
+    if stored.exists and _is_same(stored.value["value"], value):
+        counts.present += 1
+        return
+    if stored.exists and not stored.value.get("imported"):
+        raise ValueError("Statehouse has a different value for it")
+    try:
+        with client.begin_transaction(actor="langgraph", reason="import") as tx:
+            tx.write(agent_id, key, record, ttl=remaining, if_version=stored.version)
+    except ConflictError:
+        raise ValueError("another client wrote it during the import") from None
+    if client.get_state(agent_id, key, at=tx.commit_ts).value != record:
+        raise ValueError("its copy differs from the source")
+    counts.new += 1
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    """Compares as JSON, where true is not 1."""
+    return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)
+
+
+def _utc(time: datetime | str) -> datetime:
+    """SQLite stores timestamps as text in UTC, mostly without an offset."""
+    parsed = datetime.fromisoformat(time) if isinstance(time, str) else time
+    return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)

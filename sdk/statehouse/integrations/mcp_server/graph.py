@@ -1,0 +1,390 @@
+"""Keeps a knowledge graph with the tools, and from the file, of MCP's reference memory server.
+
+Each entity is a key `entity/<random id>` and each relation a key `relation/<random id>`. Names are
+only in the values, because key names cannot be erased; so every call reads the whole graph. Keys
+that earlier releases named after their content stay in use, like any other id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from copy import deepcopy
+from dataclasses import dataclass, field
+from functools import partial
+from secrets import token_hex
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from typing_extensions import TypedDict  # comes with mcp, which takes no other before Python 3.12
+
+from statehouse import InvalidRequestError, InvalidValueError, NotFoundError, Scan, TooLargeError
+from statehouse.integrations.batching import OPERATIONS_MAX, batches
+from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.deletion import finish_erasures, schedule_erasure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+
+Result = TypeVar("Result")
+
+ENTITIES: Final = "entity/"
+RELATIONS: Final = "relation/"
+
+Record = dict[str, Any]
+Identity = tuple[str, ...]
+"""The name of an entity, or the source, type and target of a relation."""
+
+
+class Entity(TypedDict):
+    """A node of the graph; its name is unique."""
+
+    name: str
+    entityType: str
+    observations: list[str]
+
+
+Relation = TypedDict("Relation", {"from": str, "to": str, "relationType": str})
+
+
+class Additions(TypedDict):
+    """Observations to add to an entity."""
+
+    entityName: str
+    contents: list[str]
+
+
+class Deletions(TypedDict):
+    """Observations to delete from an entity."""
+
+    entityName: str
+    observations: list[str]
+
+
+@dataclass(slots=True)
+class Imported:
+    """The result of an import."""
+
+    entities: int = 0
+    relations: int = 0
+    observations: int = 0
+    """Added to entities that existed, or that an earlier line created."""
+    left_out: list[str] = field(default_factory=list)
+    """One message for each thing that the file has and the graph does not."""
+
+
+class _Snapshot:
+    """The graph as one transaction read it, and the changes that it makes.
+
+    A merge or an undo can leave several keys for one entity. They read as one entity with all their
+    observations, and the next change goes to all of them.
+    """
+
+    def __init__(self, rows: Iterable[StateResult]) -> None:
+        self.records: dict[Identity, Record] = {}
+        self.keys: dict[Identity, list[str]] = {}
+        for row in sorted(rows, key=lambda row: row.commit_ts, reverse=True):
+            if identity := identity_of(row.value):
+                self.keys.setdefault(identity, []).append(row.key)
+                record: Any = row.value
+                if self.records.setdefault(identity, record) is not record:
+                    _add_observations(self.records[identity], record.get("observations", []))
+
+    def entity(self, name: str) -> Record:
+        if (name,) not in self.records:
+            raise NotFoundError(f"there is no entity {name!r}; create it first")
+        return self.records[name,]
+
+    def write(self, tx: AsyncTransaction, agent_id: str, record: Record) -> None:
+        identity = identity_of(record)
+        prefix = ENTITIES if len(identity) == 1 else RELATIONS
+        keys = self.keys.get(identity) or [prefix + token_hex(16)]
+        for key in keys:
+            tx.write(agent_id, key, record)
+        self.records[identity], self.keys[identity] = record, keys
+
+
+class Graph:
+    """The knowledge graph of one agent, a key for each entity and relation.
+
+    Its tools have the names, arguments and structured results they have there.
+
+    Args:
+        client: The client to use.
+        agent_id: The agent that holds the graph.
+        erase_on_delete: Whether the tools that delete also erase from history. Erasing an
+            observation erases all earlier versions of its entity.
+    """
+
+    def __init__(
+        self, client: AsyncStatehouse, agent_id: str, *, erase_on_delete: bool = False
+    ) -> None:
+        self._client = verifying(client)
+        self._agent_id = agent_id
+        self._erase_on_delete = erase_on_delete
+        self._scans = (Scan(agent_id, ENTITIES), Scan(agent_id, RELATIONS))
+        self._lock = asyncio.Lock()
+        """Any two changes conflict, so those of one server take turns."""
+
+    def tools(self) -> list[Callable[..., Any]]:
+        """All of them."""
+        return [
+            self.create_entities,
+            self.create_relations,
+            self.add_observations,
+            self.delete_entities,
+            self.delete_observations,
+            self.delete_relations,
+            self.read_graph,
+            self.search_nodes,
+            self.open_nodes,
+        ]
+
+    async def create_entities(self, entities: list[Entity]) -> dict[str, Any]:
+        """Creates entities. Those whose name exists stay as they are."""
+        return {"entities": await self._transact(partial(self._add_new, records=entities))}
+
+    async def create_relations(self, relations: list[Relation]) -> dict[str, Any]:
+        """Creates relations between existing entities, in active voice. Skips those that exist."""
+
+        def create(tx: AsyncTransaction, graph: _Snapshot) -> list[Record]:
+            for relation in relations:
+                graph.entity(relation["from"])
+                graph.entity(relation["to"])
+            return self._add_new(tx, graph, relations)
+
+        return {"relations": await self._transact(create)}
+
+    async def add_observations(self, observations: list[Additions]) -> dict[str, Any]:
+        """Adds observations to existing entities. Skips those that an entity has."""
+
+        def add(tx: AsyncTransaction, graph: _Snapshot) -> list[Record]:
+            results = []
+            for addition in observations:
+                name = addition["entityName"]
+                added = _add_observations(graph.entity(name), addition["contents"])
+                results.append({"entityName": name, "addedObservations": added})
+            for name in dict.fromkeys(addition["entityName"] for addition in observations):
+                graph.write(tx, self._agent_id, graph.entity(name))
+            return results
+
+        return {"results": await self._transact(add)}
+
+    async def delete_entities(self, entityNames: list[str]) -> dict[str, Any]:
+        """Deletes entities and all their relations. The result says whether history keeps them."""
+        names = set(entityNames)
+        deleted = await self._delete(lambda identity: bool(names & {identity[0], identity[-1]}))
+        count = sum(len(identity) == 1 for identity in deleted)
+        return self._deleted(count, len(names), "entities")
+
+    async def delete_observations(self, deletions: list[Deletions]) -> dict[str, Any]:
+        """Deletes observations of entities. The result says whether history keeps them."""
+        unwanted: dict[Identity, set[str]] = {}
+        for deletion in deletions:
+            unwanted.setdefault((deletion["entityName"],), set()).update(deletion["observations"])
+        past_keys = await self._keys_to_erase(
+            lambda identity, record: (
+                identity in unwanted and not unwanted[identity].isdisjoint(record["observations"])
+            )
+        )
+
+        def delete(tx: AsyncTransaction, graph: _Snapshot) -> int:
+            count, keys = 0, set(past_keys)
+            for identity in unwanted.keys() & graph.records.keys():
+                entity = graph.records[identity]
+                kept = [text for text in entity["observations"] if text not in unwanted[identity]]
+                # The erasure takes all earlier versions, so the current one is written again.
+                if kept != entity["observations"] or not keys.isdisjoint(graph.keys[identity]):
+                    count += len(entity["observations"]) - len(kept)
+                    graph.write(tx, self._agent_id, entity | {"observations": kept})
+                    keys.update(graph.keys[identity])
+            if self._erase_on_delete:
+                schedule_erasure(tx, self._agent_id, keys=sorted(keys))
+            return count
+
+        count = await self._transact(delete)
+        await self._finish_erasures()
+        requested = sum(len(deletion["observations"]) for deletion in deletions)
+        return self._deleted(count, requested, "observations")
+
+    async def delete_relations(self, relations: list[Relation]) -> dict[str, Any]:
+        """Deletes relations. The result says whether history keeps them."""
+        deleted = await self._delete(set(map(identity_of, relations)).__contains__)
+        return self._deleted(len(deleted), len(relations), "relations")
+
+    async def read_graph(self) -> dict[str, Any]:
+        """Reads the whole graph."""
+        entities, relations = await self._client.read(*self._scans)
+        records = sorted(_Snapshot([*entities, *relations]).records.items())
+        return {
+            "entities": [record for identity, record in records if len(identity) == 1],
+            "relations": [record for identity, record in records if len(identity) > 1],
+        }
+
+    async def search_nodes(self, query: str) -> dict[str, Any]:
+        """Finds entities by a part of their name, type or observations, with their relations."""
+        part = query.lower()
+        return await self._select(
+            lambda entity: any(
+                part in text.lower()
+                for text in (entity["name"], entity["entityType"], *entity["observations"])
+            )
+        )
+
+    async def open_nodes(self, names: list[str]) -> dict[str, Any]:
+        """Reads entities by name, with their relations."""
+        return await self._select(lambda entity: entity["name"] in names)
+
+    async def load(self, lines: Iterable[str]) -> Imported:
+        """Adds what a file of the reference server holds.
+
+        An entity that exists, or is on several lines, gets the observations of all of them. Nothing
+        is overwritten, so an import may be repeated.
+
+        Raises:
+            InvalidRequestError: A line is malformed. Nothing was written.
+        """
+        numbered = [
+            (number, parse(number, line)) for number, line in enumerate(lines, 1) if line.strip()
+        ]
+        total = Imported()
+        for batch in batches(numbered, lambda item: len(json.dumps(item[1]))):
+            imported = await self._transact(partial(self._import, batch=batch))
+            total.entities += imported.entities
+            total.relations += imported.relations
+            total.observations += imported.observations
+            total.left_out += imported.left_out
+        return total
+
+    def _import(
+        self, tx: AsyncTransaction, graph: _Snapshot, batch: list[tuple[int, Record]]
+    ) -> Imported:
+        imported = Imported()
+        for number, record in batch:
+            identity = identity_of(record)
+            where = f"line {number}, {' '.join(identity)!r:.80}"
+            stored = graph.records.get(identity)
+            merged = deepcopy(record | (stored or {}))
+            added = _add_observations(merged, record.get("observations", []))
+            try:
+                if merged != stored:
+                    graph.write(tx, self._agent_id, merged)
+            except (InvalidValueError, TooLargeError) as error:
+                imported.left_out.append(f"{where}: {error}")
+                continue
+            imported.observations += len(added)
+            imported.entities += stored is None and len(identity) == 1
+            imported.relations += stored is None and len(identity) > 1
+            imported.left_out += [
+                f"{where}: {name} {value!r:.80}, because it is {merged[name]!r:.80} already"
+                for name, value in record.items()
+                if name != "observations" and merged[name] != value
+            ]
+        return imported
+
+    async def _transact(self, change: Callable[[AsyncTransaction, _Snapshot], Result]) -> Result:
+        async def read_and_change(tx: AsyncTransaction) -> Result:
+            entities, relations = await tx.read(*self._scans)
+            return change(tx, _Snapshot([*entities, *relations]))
+
+        async with self._lock:
+            return await self._client.transact(read_and_change, actor="mcp")
+
+    def _add_new(
+        self, tx: AsyncTransaction, graph: _Snapshot, records: Sequence[Any]
+    ) -> list[Record]:
+        new = []
+        for record in records:
+            if identity_of(record) not in graph.records:
+                graph.write(tx, self._agent_id, record)
+                new.append(record)
+        return new
+
+    async def _delete(self, matches: Callable[[Identity], bool]) -> set[Identity]:
+        """Deletes the entities and relations that match; returns them."""
+        past_keys = await self._keys_to_erase(lambda identity, _: matches(identity))
+
+        def delete_batch(tx: AsyncTransaction, graph: _Snapshot) -> tuple[set[Identity], bool]:
+            # Entities go last, so that an interrupted call leaves no relation without its entity.
+            identities = sorted(filter(matches, graph.keys), key=len, reverse=True)
+            keys = [key for identity in identities for key in graph.keys[identity]]
+            for key in keys[:OPERATIONS_MAX]:
+                tx.delete(self._agent_id, key)
+            if self._erase_on_delete:
+                erased = past_keys.difference(keys).union(keys[:OPERATIONS_MAX])
+                schedule_erasure(tx, self._agent_id, keys=sorted(erased))
+            return set(identities), len(keys) > OPERATIONS_MAX
+
+        deleted: set[Identity] = set()
+        has_more = True
+        while has_more:
+            identities, has_more = await self._transact(delete_batch)
+            deleted |= identities
+            past_keys.clear()
+        await self._finish_erasures()
+        return deleted
+
+    async def _keys_to_erase(self, matches: Callable[[Identity, Record], bool]) -> set[str]:
+        """The keys that ever held a matching record, including those that were deleted."""
+        keys: set[str] = set()
+        if not self._erase_on_delete:
+            return keys
+        for prefix in (ENTITIES, RELATIONS):
+            async for event in self._client.replay(self._agent_id, prefix=prefix):
+                for operation in event.operations:
+                    identity = identity_of(operation.value)
+                    if identity and matches(identity, operation.value):
+                        keys.add(operation.key)
+        return keys
+
+    async def _finish_erasures(self) -> None:
+        if self._erase_on_delete:
+            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+
+    def _deleted(self, count: int, requested: int, what: str) -> dict[str, Any]:
+        history = "erased from history too" if self._erase_on_delete else "history keeps them"
+        return {"success": True, "message": f"Deleted {count} of {requested} {what}; {history}"}
+
+    async def _select(self, wanted: Callable[[Record], bool]) -> dict[str, Any]:
+        graph = await self.read_graph()
+        entities = [entity for entity in graph["entities"] if wanted(entity)]
+        names = {entity["name"] for entity in entities}
+        relations = [one for one in graph["relations"] if {one["from"], one["to"]} & names]
+        return {"entities": entities, "relations": relations}
+
+
+def identity_of(value: Any) -> Identity:
+    """What identifies an entity or a relation; empty for any other value."""
+    match value:
+        case {"name": str(name), "entityType": str(), "observations": [*texts]} if all(
+            isinstance(text, str) for text in texts
+        ):
+            return (name,)
+        case {"from": str(source), "relationType": str(kind), "to": str(target)}:
+            return source, kind, target
+    return ()
+
+
+def _add_observations(entity: Record, texts: Iterable[str]) -> list[str]:
+    """Adds those that the entity does not have; returns them."""
+    known = set(entity.get("observations", []))
+    added = [text for text in dict.fromkeys(texts) if text not in known]
+    if added:
+        entity["observations"] = [*entity.get("observations", []), *added]
+    return added
+
+
+def parse(number: int, line: str) -> Record:
+    """The entity or relation of one line, with any extra fields; InvalidRequestError if neither."""
+    try:
+        record = json.loads(line)
+    except (ValueError, RecursionError):
+        record = None
+    kind = {1: "entity", 3: "relation"}.get(len(identity_of(record)))
+    if kind is None or record.pop("type", None) != kind:
+        raise InvalidRequestError(
+            f"line {number} is neither an entity nor a relation, so nothing was imported; fix or"
+            f" remove it: {line.strip()[:80]}"
+        )
+    return dict(record)

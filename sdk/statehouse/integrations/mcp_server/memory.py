@@ -1,0 +1,276 @@
+"""Keeps facts under keys, with their history: the tools remember, recall, forget, history, undo.
+
+The model chooses the key of a fact and writes the reasons, so both are content, and key names and
+commit metadata cannot be erased. A fact is therefore stored as `fact/<random id>` with the value
+``{"key": ..., "value": ..., "reason": ...}``, and finding one by its key takes a scan. The reason
+for a delete is a version without "value", which the deleting commit writes just before the delete.
+
+Any other key of the agent, as earlier releases and the SDK write them, is a fact named by that key.
+Remembering it again moves it to the layout above.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import json
+import re
+from collections import deque
+from datetime import UTC, datetime
+from secrets import token_hex
+from typing import TYPE_CHECKING, Any, Final
+
+from statehouse import ConflictError, InvalidRequestError, NotFoundError
+from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_erasure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from statehouse import AsyncStatehouse, AsyncTransaction, Operation, ReplayEvent, StateResult
+
+_FACTS: Final = "fact/"
+_GENERATED: Final = re.compile(rf"({_FACTS}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}")
+"""Keys that are ids, not names: those of facts, and of integrations that may share the agent."""
+
+
+class Memory:
+    """The memory of one agent. Models read the docstrings of its tools.
+
+    Args:
+        client: The client to use.
+        agent_id: The agent that holds the facts.
+        erase_on_delete: Whether `forget` always erases, even if the model does not ask for it.
+    """
+
+    def __init__(
+        self, client: AsyncStatehouse, agent_id: str, *, erase_on_delete: bool = False
+    ) -> None:
+        self._client = verifying(client)
+        self._agent_id = agent_id
+        self._erase_on_delete = erase_on_delete
+        self._lock = asyncio.Lock()
+        """Any two changes conflict, so those of one server take turns."""
+
+    def tools(self) -> list[Callable[..., Any]]:
+        """All of them."""
+        return [self.remember, self.recall, self.forget, self.history, self.undo]
+
+    async def remember(
+        self, key: str, value: Any, reason: str = "", ttl_s: float | None = None
+    ) -> dict[str, Any]:
+        """Stores one fact under a key such as user/name. History keeps the value it replaces.
+
+        A key that ends with "/" adds a new entry behind it, as in a diary: trips/. ttl_s: seconds
+        after which the fact is deleted.
+        """
+        if not key:
+            raise InvalidRequestError("the key is empty, so nothing was stored; name the fact")
+        if key.endswith("/"):
+            key += token_hex(8)
+
+        async def write(tx: AsyncTransaction) -> AsyncTransaction:
+            holders = await self._holders(tx, key)
+            reused = [holder for holder in holders if _GENERATED.fullmatch(holder)]
+            target = reused[0] if reused else _FACTS + token_hex(16)
+            fact = {"key": key, "value": value, "reason": reason}
+            tx.write(self._agent_id, target, fact, ttl=ttl_s)
+            for holder in holders:
+                if holder != target:
+                    tx.delete(self._agent_id, holder)
+            return tx
+
+        async with self._lock:
+            tx = await self._client.transact(write, actor="mcp")
+        return {"key": key, "change": tx.commit_ts}
+
+    async def recall(
+        self, query: str = "", prefix: str = "", at: int | str | None = None, limit: int = 20
+    ) -> list[dict[str, Any]]:
+        """Finds facts whose key or value holds all words of the query, the newest first.
+
+        prefix: only keys with this prefix. at: what was known then; a time, a change number of
+        history, or a label.
+        """
+        words = query.lower().split()
+        rows = await self._client.scan_prefix(self._agent_id, "", at=point(at))
+        # After a merge, several keys may hold one fact. The last one written counts.
+        rows.sort(key=lambda row: row.commit_ts)
+        facts = {fact["key"]: row.to_dict() | fact for row in rows if (fact := _fact(row))}
+        matches = [
+            fact for key, fact in facts.items() if key.startswith(prefix) and _holds(fact, words)
+        ]
+        newest = heapq.nlargest(limit, matches, key=lambda fact: fact["commit_ts"])
+        return [
+            {"key": fact["key"], "value": fact["value"], "when": fact["committed_at"]}
+            for fact in newest
+        ]
+
+    async def forget(self, key: str, erase: bool = False, reason: str = "") -> dict[str, Any]:
+        """Deletes a fact: recall finds it no more. The result says whether history keeps it.
+
+        erase=True destroys the key, all values it ever had and the reasons given, also in history,
+        and nothing brings them back; ask the user first. Backups stay.
+        """
+        erase = erase or self._erase_on_delete
+        past_holders = set()
+        if erase:
+            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+            past_holders = (await self._replay_fact(key, limit=0))[0]
+
+        async def delete(tx: AsyncTransaction) -> AsyncTransaction:
+            holders = await self._holders(tx, key)
+            if not holders and not past_holders:
+                raise NotFoundError(f"there is no fact {key!r} to delete; recall finds the keys")
+            if reason and not erase:
+                target = holders[0] if _GENERATED.fullmatch(holders[0]) else _FACTS + token_hex(16)
+                tx.write(self._agent_id, target, {"key": key, "reason": reason})
+                holders = list(dict.fromkeys([target, *holders]))
+            for holder in holders:
+                tx.delete(self._agent_id, holder)
+            if erase:
+                schedule_erasure(tx, self._agent_id, keys=sorted({*holders, *past_holders}))
+            return tx
+
+        async with self._lock:
+            change = (await self._client.transact(delete, actor="mcp")).commit_ts
+        outcome = f"deleted; history keeps its values, and undo of {change} brings it back"
+        if erase:
+            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+            outcome = "erased, also from history; no undo brings it back; backups stay"
+            if key in past_holders:
+                outcome += "; so do its key and early reasons, which were stored unerasably"
+        return {"key": key, "change": change, "outcome": outcome}
+
+    async def history(self, key: str = "", limit: int = 20) -> list[dict[str, Any]]:
+        """Tells what changed, when, by whom and why, the newest first.
+
+        Of one key with its values, or of all. `change` is the number that undo and recall take.
+        """
+        # This proves the agent's events, too, and a replay does not.
+        await self._client.list_keys(self._agent_id, limit=1)
+        if key:
+            return (await self._replay_fact(key, max(limit, 0)))[1][::-1]
+        replay = self._client.replay(self._agent_id, last=limit, with_before=True)
+        events = [event async for event in replay]
+        return [
+            _about(event, event.operations) | {"facts": _changes(event)}
+            for event in reversed(events)
+        ]
+
+    async def undo(self, change: int) -> dict[str, Any]:
+        """Takes one change back: what it wrote becomes what it was before.
+
+        change: its number in history. Refused if one of its facts has changed since; undo the
+        later change first.
+        """
+        async with self._lock:
+            changed = await self._remembered_again(change)
+            try:
+                if not changed:
+                    undone_by = await self._client.revert(self._agent_id, change, actor="mcp")
+                    return {"undone": change, "change": undone_by}
+            except ConflictError as error:
+                conflicts = {conflict.key for conflict in error.conflicts}
+                operations = await self._operations(change)
+                changed = {_name(item) or "a fact" for item in operations if item.key in conflicts}
+        names = ", ".join(sorted(changed)) or "the memory"
+        raise InvalidRequestError(
+            f"nothing was undone: {names} changed since {change}; undo the later change first"
+        )
+
+    async def _holders(self, tx: AsyncTransaction, key: str) -> list[str]:
+        """The keys of the agent that hold a fact now."""
+        rows = await tx.scan_prefix(self._agent_id, "")
+        return [row.key for row in rows if _fact(row).get("key") == key]
+
+    async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
+        """The keys that ever held a fact, and its last `limit` changes, the oldest first."""
+        holders: set[str] = set()
+        changes: deque[dict[str, Any]] = deque(maxlen=limit)
+        async for event in self._client.replay(self._agent_id):
+            holders.update(item.key for item in event.operations if _fact(item).get("key") == key)
+            operations = [item for item in event.operations if item.key in holders]
+            if operations:
+                written = [fact["value"] for fact in map(_fact, operations) if "value" in fact]
+                state = {"value": written[-1] if written else None, "deleted": not written}
+                changes.append(_about(event, operations) | state)
+        return holders, list(changes)
+
+    async def _operations(self, change: int) -> list[Operation]:
+        replay = self._client.replay(self._agent_id, change, change, with_before=True)
+        return [operation async for event in replay for operation in event.operations]
+
+    async def _remembered_again(self, change: int) -> set[str]:
+        """The facts that a change deleted and that a later one stored under another id."""
+        operations = await self._operations(change)
+        keys = {operation.key for operation in operations}
+        deleted = {_fact(item.before).get("key") for item in operations if item.before}
+        rows = await self._client.scan_prefix(self._agent_id, "")
+        stored = {fact["key"] for row in rows if row.key not in keys and (fact := _fact(row))}
+        return stored & deleted
+
+
+def _fact(version: StateResult | Operation) -> dict[str, Any]:
+    """The fact in one version of a key: its key, and any value and reason. Empty if it has none."""
+    fields = version.to_dict()
+    if not version.key or version.erased or version.trimmed or fields.get("deleted"):
+        return {}
+    if not _GENERATED.fullmatch(version.key):
+        return {"key": version.key, "value": fields["value"]}
+    match version.value:
+        case {"key": str()} as fact if version.key.startswith(_FACTS):
+            return dict(fact)
+    return {}
+
+
+def _name(operation: Operation) -> str:
+    """What an operation changed, as the model knows it; empty if that was erased or trimmed."""
+    for version in (operation, operation.before or operation):
+        match version.value:
+            case {"name": str(name), "entityType": _} if version.key.startswith("entity/"):
+                return name
+            case {"from": source, "relationType": kind, "to": target} if version.key.startswith(
+                "relation/"
+            ):
+                return f"{source} {kind} {target}"
+        if fact := _fact(version):
+            return str(fact["key"])
+    return ""
+
+
+def _changes(event: ReplayEvent) -> list[dict[str, Any]]:
+    """What an event did. Raw key names are left out: those of earlier releases hold content."""
+    marks = [{"mark": item.mark.kind} for item in event.operations if item.mark is not None]
+    last = {item.key: item for item in event.operations if item.mark is None}
+    deleted: dict[str, bool] = {}
+    for operation in last.values():
+        if name := _name(operation):
+            deleted[name] = operation.deleted and deleted.get(name, True)
+    return marks + [{"key": name, "deleted": value} for name, value in deleted.items()]
+
+
+def point(at: int | str | None) -> int | str | datetime | None:
+    """A point in history as the client takes it. A time without a zone is in UTC."""
+    if at is None or isinstance(at, int) or at.isdecimal():
+        return None if at is None else int(at)
+    try:
+        moment = datetime.fromisoformat(at)
+    except ValueError:
+        return at  # a label
+    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+
+
+def _holds(fact: dict[str, Any], words: list[str]) -> bool:
+    text = f"{fact['key']} {json.dumps(fact['value'], ensure_ascii=False)}".lower()
+    return all(word in text for word in words)
+
+
+def _about(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, Any]:
+    reasons = (_fact(operation).get("reason") for operation in operations)
+    return {
+        "change": event.commit_ts,
+        "when": event.committed_at and event.committed_at.isoformat(),
+        "by": event.metadata.actor,
+        "reason": event.metadata.reason or next(filter(None, reasons), ""),
+    }

@@ -1,0 +1,215 @@
+"""Keeps the sessions of the OpenAI Agents SDK, each in an agent of its own.
+
+The agent is called `openai-agents/<session id>`; its keys are `item/<order>`, and for the parts of
+large items `part/<name>/<number>`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+try:
+    from agents.memory import (
+        SessionSettings,
+        await_session_mutation,
+        coerce_session_settings,
+        resolve_session_limit,
+    )
+except ModuleNotFoundError as error:
+    # The package index has another one called `agents`.
+    missing = "the OpenAI Agents SDK is not installed: pip install openai-agents"
+    raise ModuleNotFoundError(missing, name=error.name) from None
+
+from statehouse.integrations.batching import (
+    OPERATIONS_MAX,
+    append_all,
+    is_large,
+    load_large,
+    new_salt,
+    parts_prefix,
+    store_large,
+)
+from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from agents import TResponseInputItem
+
+    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+
+Result = TypeVar("Result")
+
+_ACTOR: Final = "openai-agents"
+_ITEMS: Final = "item/"
+_PARTS: Final = "part/"
+_REPLACED_MAX: Final = 500
+"""Each takes a delete and a write, and a transaction holds 1,024 operations."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """The last items of a session, as the SDK's compaction takes them."""
+
+    items: list[TResponseInputItem]
+    complete: bool
+    """Whether there are no others."""
+    replace_suffix: Callable[[int, list[TResponseInputItem]], Awaitable[bool]]
+    """Puts others in place of the items from this one on, unless the session went on meanwhile."""
+
+
+class StatehouseSession:
+    """A `Session` for ``Runner.run(..., session=...)``; the client stays yours.
+
+    Every method raises the client's errors. An interrupted write settles before the interruption
+    goes on.
+
+    Args:
+        session_id: Names the agent, `openai-agents/<session id>`.
+        client: The client to use.
+        session_settings: Its `limit` applies where a call names none.
+        erase_on_delete: Whether `clear_session`, `pop_item` and compaction also erase the items
+            that they remove from history, and from forks of the session.
+    """
+
+    def __init__(
+        self,
+        session_id: str,
+        client: AsyncStatehouse,
+        session_settings: SessionSettings | dict[str, Any] | None = None,
+        *,
+        erase_on_delete: bool = False,
+    ) -> None:
+        self.session_id = session_id
+        self.session_settings = coerce_session_settings(session_settings or {})
+        self._client = verifying(client)
+        self._agent_id = f"openai-agents/{session_id}"
+        self._erase_on_delete = erase_on_delete
+
+    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+        """The last `limit` items, or all of them, in order."""
+        limit = resolve_session_limit(limit, self.session_settings)
+        if limit is None:
+            rows = await self._client.scan_prefix(self._agent_id, _ITEMS)
+        elif limit > 0:
+            rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit, reverse=True)
+            rows.reverse()
+        else:
+            rows = []
+        return await self._loaded(rows)
+
+    async def add_items(self, items: list[TResponseInputItem]) -> None:
+        """Adds items behind all others: all in one commit, or none.
+
+        Of more than 1,000 items, each thousand is a commit.
+        """
+
+        async def add() -> None:
+            for start in range(0, len(items), OPERATIONS_MAX):
+                some = items[start : start + OPERATIONS_MAX]
+                write = partial(self._add, items=some, salt=new_salt())
+                await self._client.transact(write, actor=_ACTOR)
+
+        await await_session_mutation(add())
+
+    async def pop_item(self) -> TResponseInputItem | None:
+        """Removes and returns the last item; None if there is none."""
+        return await await_session_mutation(self._delete(self._pop, "item popped"))
+
+    async def clear_session(self) -> None:
+        """Removes all items in one commit."""
+        removal = delete_agent(
+            self._client,
+            self._agent_id,
+            erase=self._erase_on_delete,
+            actor=_ACTOR,
+            reason="session cleared",
+        )
+        await await_session_mutation(arun(removal))
+
+    # Without these two, OpenAIResponsesCompactionSession clears the session before it adds to it.
+
+    async def _get_compaction_snapshot(self, limit: int, **_: Any) -> _Snapshot | None:
+        # A subclass may keep items in another form.
+        if limit > _REPLACED_MAX or type(self) is not StatehouseSession:
+            return None
+        rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit + 1, reverse=True)
+        last = rows[:limit][::-1]
+        items = await self._loaded(last)
+
+        async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
+            replace = partial(self._replace, rows=last[start:], items=output, salt=new_salt())
+            return await self._delete(replace, "session compacted")
+
+        return _Snapshot(items, len(rows) <= limit, replace_suffix)
+
+    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
+        snapshot = await self._get_compaction_snapshot(_REPLACED_MAX)
+        return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
+
+    async def _loaded(self, rows: list[StateResult]) -> list[Any]:
+        return await load_large(self._client, self._agent_id, _PARTS, rows)
+
+    async def _add(
+        self, tx: AsyncTransaction, items: list[TResponseInputItem], salt: bytes
+    ) -> None:
+        stored = await store_large(self._client, tx, self._agent_id, _PARTS, items, _ACTOR, salt)
+        await append_all(self._client, tx, self._agent_id, _ITEMS, stored)
+
+    async def _delete(
+        self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
+    ) -> Result:
+        """Commits a transaction that deletes items, then runs the erasures that it scheduled."""
+        result = await self._client.transact(change, actor=_ACTOR, reason=reason)
+        if self._erase_on_delete:
+            await arun(finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason))
+        return result
+
+    async def _replace(
+        self,
+        tx: AsyncTransaction,
+        rows: list[StateResult],
+        items: list[TResponseInputItem],
+        salt: bytes,
+    ) -> bool:
+        """Replaces the items of these rows; False: they are no longer the last ones."""
+        last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
+        if not rows or _versions(last[::-1]) != _versions(rows):
+            tx.abort()
+            return False
+        await self._delete_last(tx, rows)
+        await self._add(tx, items, salt)
+        return True
+
+    async def _pop(self, tx: AsyncTransaction) -> Any:
+        last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=1, reverse=True)
+        if not last:
+            tx.abort()
+            return None
+        (item,) = await self._loaded(last)
+        await self._delete_last(tx, last)
+        return item
+
+    async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
+        """Deletes the last items of the session."""
+        for row in rows:
+            tx.delete(self._agent_id, row.key)
+        if not self._erase_on_delete:
+            return
+        parts = _parts_of(rows)
+        if parts:
+            # Earlier releases let equal items share their parts.
+            parts -= _parts_of(await tx.scan_prefix(self._agent_id, _ITEMS))
+        keys = [row.key for row in rows]
+        schedule_erasure(tx, self._agent_id, keys=keys, prefixes=sorted(parts))
+
+
+def _parts_of(rows: list[StateResult]) -> set[str]:
+    return {parts_prefix(_PARTS, row) for row in rows if is_large(row)}
+
+
+def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
+    return [(row.key, row.commit_ts) for row in rows]

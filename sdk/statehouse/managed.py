@@ -1,0 +1,162 @@
+"""Key layouts that belong to an integration, and that generic operations must not rewrite.
+
+`merge`, `restore`, `revert` and `load` treat every key as independent. An integration that spreads
+one value over several keys, or that relates keys by the commit that wrote them, would then read a
+state that never existed. These operations call `check_unmanaged` before they write.
+
+Layouts are recognized by name alone. That covers data of earlier releases, needs no read
+permission, and works in programs that do not have the framework installed.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Literal
+
+from statehouse.errors import ManagedKeyError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+Operation = Literal["merge", "restore", "partial restore", "revert", "load", "edit"]
+"""A partial restore has a prefix. A load fills an empty agent. An edit changes a single key."""
+
+
+@dataclass(frozen=True, slots=True)
+class ManagedKeys:
+    """The key layout of one integration.
+
+    Attributes:
+        owner: What the keys make up, for the error message.
+        keys: A regular expression that matches whole key names.
+        alternative: What to do instead of a rejected operation.
+        agents: A regular expression that matches the whole name of the agent being written.
+        allowed: The operations that leave this layout consistent.
+        erased_with_owner: A key prefix whose erasure a reader could not detect, so that it may only
+            be erased together with the rest of the layout.
+    """
+
+    owner: str
+    keys: str
+    alternative: str
+    agents: str = ".*"
+    allowed: frozenset[Operation] = frozenset()
+    erased_with_owner: str = ""
+
+
+_WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"restore", "load"})
+_UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+
+MANAGED_KEYS: Final = (
+    # A checkpoint's values are read as of the commit that wrote its record.
+    ManagedKeys(
+        owner="a LangGraph thread",
+        keys=r"langgraph/(channel|checkpoint|newest|transcript|write)/.*",
+        alternative=(
+            "to go back or to copy, fork the thread at that point or invoke the graph with an"
+            " earlier checkpoint_id; to change its state, use graph.update_state()"
+        ),
+        erased_with_owner="langgraph/write/",
+    ),
+    # A conversation is valid at every commit, but not as a mix of two.
+    ManagedKeys(
+        owner="a session of the OpenAI Agents SDK",
+        agents=r"openai-agents/.*",
+        keys=r"(item|part)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the session's pop_item and add_items",
+    ),
+    ManagedKeys(
+        owner="a session of Google ADK",
+        agents=r"google-adk/[^/]*/[^/]*/[^/]*",
+        keys=r"session|(digest|event|part|state|stored)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or append an event with a state_delta",
+    ),
+    ManagedKeys(
+        owner="a session of the Claude Agent SDK",
+        agents=r"claude/[^/]*/[^/]*",
+        keys=r"summary|(entry|part|subpath|uuid)/.*",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the SDK's fork_session",
+    ),
+    # Its agent may have any name. A save that adds messages writes to a line.
+    ManagedKeys(
+        owner="a conversation of Pydantic AI",
+        keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or use the store's branch and fork",
+    ),
+    # The names of all entries are derived from it.
+    ManagedKeys(
+        owner="a LangChain cache or store",
+        keys=r"\.statehouse/secret",
+        allowed=_WHOLE_AGENT,
+        alternative="fork or restore the whole agent, or copy values with mget and mset",
+    ),
+    # It erases what is older than its own commit, so a copy would erase newer values.
+    ManagedKeys(
+        owner="a delete that erases",
+        keys=r"(pending-erasure|deleted/[^/]*)/[0-9a-f]{32}",
+        alternative=(
+            "use a point before or after that delete; if it was interrupted, repeat it first"
+        ),
+    ),
+    # Requests are stored as differences to earlier ones, and the run's key holds the totals.
+    ManagedKeys(
+        owner="a recorded run",
+        keys=r"runs/[^/]+/(recorder|(calls|requests|responses)/\d{6,}|parts/\d{6,}/.*)",
+        alternative=(
+            "select your own keys with prefix=, restore the whole agent, or continue from a call"
+            " with the recorder's fork()"
+        ),
+        allowed=_WHOLE_AGENT,
+    ),
+)
+
+
+def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) -> None:
+    """Checks that an operation may write or delete these keys of an agent.
+
+    Raises:
+        ManagedKeyError: A key belongs to an integration whose data the operation would corrupt.
+    """
+    layouts = [
+        layout
+        for layout in MANAGED_KEYS
+        if operation not in layout.allowed and _is_agent_of(layout, agent_id)
+    ]
+    for key in keys:
+        for layout in layouts:
+            if re.fullmatch(layout.keys, key, re.DOTALL):
+                raise ManagedKeyError(
+                    f"key {key!r} of agent {agent_id!r} is part of {layout.owner}, which this"
+                    f" {operation} would corrupt; nothing was written. Instead:"
+                    f" {layout.alternative}"
+                )
+
+
+def check_erasable(agent_id: str, key_or_prefix: str) -> None:
+    """Checks that an erasure of this key or prefix cannot change a value unnoticed.
+
+    Raises:
+        ManagedKeyError: It selects a part of an integration's data that nothing refers to.
+    """
+    for layout in MANAGED_KEYS:
+        part = layout.erased_with_owner
+        if not part or not _is_agent_of(layout, agent_id):
+            continue
+        # A prefix that reaches into the last segment of `part` selects it without its siblings.
+        siblings = part.rstrip("/").rpartition("/")[0] + "/"
+        is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(siblings)
+        if is_narrow or key_or_prefix.startswith(part):
+            raise ManagedKeyError(
+                f"{key_or_prefix!r} of agent {agent_id!r} is part of {layout.owner}, which would"
+                " read a different state without it; nothing was erased. Instead: erase the whole"
+                " agent, or delete through the integration with erase_on_delete=True"
+            )
+
+
+def _is_agent_of(layout: ManagedKeys, agent_id: str) -> bool:
+    return re.fullmatch(layout.agents, agent_id, re.DOTALL) is not None

@@ -1,0 +1,256 @@
+"""Describes history: versions, blame, heads, labels, forks and cursors."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from statehouse.models.state import Facts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from datetime import datetime
+
+    from statehouse.models.events import Metadata, ReplayEvent
+
+
+@dataclass(frozen=True, slots=True)
+class KeyVersion(Facts):
+    """One version of a key, and the commit that made it; a tombstone has exists False.
+
+    agent_id names the agent that was written to: for a fork's early versions, an ancestor.
+    """
+
+    value: Any
+    """JSON or bytes, as it was written; a `Preview` where the read asked for one."""
+    version: int
+    commit_ts: int
+    committed_at: datetime
+    exists: bool
+    txn_id: str
+    metadata: Metadata
+    agent_id: str
+    key: str = ""
+    erased: bool = False
+    """There was a value, and it was erased; the events of the agent tell when and by whom."""
+    trimmed: bool = False
+    """It stands for all versions up to the next one: by a rule they are no longer kept."""
+
+
+@dataclass(frozen=True, slots=True)
+class FieldBlame(Facts):
+    """The commit that gave a top-level field of an object the value it has."""
+
+    field: str
+    version: int
+    commit_ts: int
+    committed_at: datetime
+    txn_id: str
+    metadata: Metadata
+    agent_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class KeyBlame(Facts):
+    """A live key, its last version, and the commit that set each field of an object."""
+
+    key: str
+    last: KeyVersion
+    fields: Mapping[str, FieldBlame]
+
+
+@dataclass(frozen=True, slots=True)
+class Head(Facts):
+    """Where history stood: its last commit, and the hash that chains all up to there.
+
+    Keep one, and `prove_extension` shows later that everything before it still is as it was.
+    """
+
+    commit_ts: int
+    chain_hash: bytes
+    committed_at: datetime | None = None
+    cluster_id: str = field(default="", compare=False)
+    """The cluster that said so."""
+
+
+@dataclass(frozen=True, slots=True)
+class Label(Facts):
+    """A name for a point of an agent, and the commit that set it."""
+
+    name: str
+    commit_ts: int
+    version: int
+    set_at: int
+    """The commit_ts of the commit that set the label."""
+    set_at_time: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ForkPoint(Facts):
+    """Where a fork comes from: its parent's state at a commit_ts."""
+
+    agent_id: str
+    parent_id: str
+    commit_ts: int
+    forked_at: int
+    """The commit that made the fork."""
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage(Facts):
+    """Where an agent comes from, its own fork first, and which forks were made of it."""
+
+    agent_id: str
+    ancestry: tuple[ForkPoint, ...]
+    forks: tuple[ForkPoint, ...]
+    """The oldest first, at most 1,000."""
+    removed_at: int = 0
+    """The commit that removed whoever had the agent's name before; 0: nobody had."""
+
+    def levels(self) -> Iterator[tuple[str, int | None]]:
+        """The agent and each ancestor, with the last commit_ts of it that counts; None: all."""
+        through: int | None = None
+        yield self.agent_id, through
+        for fork in self.ancestry:
+            through = fork.commit_ts if through is None else min(through, fork.commit_ts)
+            yield fork.parent_id, through
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor(Facts):
+    """How far a named reader has come, and what it follows."""
+
+    name: str
+    position: int
+    """Everything in scope up to this commit_ts is done with."""
+    agent_id: str
+    prefix: str
+    version: int
+    set_at: int
+    """The commit that moved it last."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verification(Facts):
+    """The progress of a node that checks its own history.
+
+    The last one has `finished` set. If `ok` is False, bad_commit_ts is the first event that does
+    not agree, and fault describes it.
+    """
+
+    address: str
+    events: int
+    through: int
+    chain_hash: bytes
+    bad_commit_ts: int | None = None
+    fault: str = ""
+    finished: bool = False
+    trimmed: int = 0
+    """The events that are no longer kept; the chain passes over them."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether everything agrees so far."""
+        return self.bad_commit_ts is None
+
+    def to_dict(self) -> dict[str, Any]:
+        """All fields by name, and ok."""
+        return Facts.to_dict(self) | {"ok": self.ok}
+
+
+# -- Activity
+
+
+@dataclass(frozen=True, slots=True)
+class RecentAgent(Facts):
+    """An agent with its last event, or a folder: what several agents begin with."""
+
+    agent_id: str
+    last: ReplayEvent
+    """With its first 10 operations on the agent or folder, and without values."""
+    agents: int = 0
+    """How many a folder has, 1,000 at most; 0: this is an agent, and the rest is about it."""
+    is_live: bool = True
+    """Whether any of its keys holds a value."""
+    events: int = 0
+    first_commit_ts: int = 0
+    parent_id: str = ""
+    """The agent that it was forked from."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecentAgents(Facts):
+    """Agents and folders, the latest first; give ``next`` as ``before`` for more, None: no more."""
+
+    agents: tuple[RecentAgent, ...]
+    next: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class RecentRun(Facts):
+    """A run with its first and its last event, without their operations."""
+
+    run_id: str
+    first: ReplayEvent
+    last: ReplayEvent
+    agents: tuple[str, ...]
+    """The first 10 that it wrote to."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecentRuns(Facts):
+    """Runs, the latest first; give ``next`` as ``before`` for more, None: there are no more."""
+
+    runs: tuple[RecentRun, ...]
+    next: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Activity(Facts):
+    """How many events an agent had in each of equal stretches of time."""
+
+    counts: tuple[int, ...]
+    points: tuple[int, ...]
+    """The last commit_ts before each stretch, and that of the last one."""
+    start: datetime | None
+    end: datetime | None
+    """None: the agent has no events there."""
+    events: int
+    """All of the agent up to the end."""
+
+
+# -- Retention
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionRule(Facts):
+    """What is kept of keys that begin with `keys`, of agents that begin with `agents`.
+
+    The last `versions` of each key, and those replaced no longer ago than `keep_for` seconds; if
+    both are 0, all.
+    """
+
+    agents: str = ""
+    keys: str = ""
+    versions: int = 0
+    keep_for: float = 0.0
+
+    def __str__(self) -> str:
+        parts = [f"the last {self.versions} of each key"] if self.versions else []
+        parts += [f"all of the last {self.keep_for / 3600:g} h"] if self.keep_for else []
+        return " and ".join(parts) or "everything"
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionPreview(Facts):
+    """What a rule would remove, and what is saved from it."""
+
+    versions: int
+    events: int
+    """Whole commits, with their metadata."""
+    size_bytes: int
+    """Before compression: files shrink by less."""
+    pinned: int
+    """Versions that only a label or a fork keeps."""
+    unread: int
+    """Commits that only a cursor keeps, because its reader has not come so far."""

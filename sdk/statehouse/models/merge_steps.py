@@ -1,0 +1,137 @@
+"""Plans the commits of a merge, and the labels that keep what is merged."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from statehouse import values
+from statehouse.errors import TooLargeError
+from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
+from statehouse.models.ancestry import KeyRange, Part, label_name
+from statehouse.models.diff import ABSENT
+from statehouse.models.events import LabelMark
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from statehouse.models.ancestry import Ancestry
+    from statehouse.models.merge import MergedKey
+
+
+_STEP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
+"""A step ends at the key that reaches this; one value is at most a third of a transaction."""
+
+_KEY_OVERHEAD_BYTES: Final = 64
+
+
+class MergeStep(NamedTuple):
+    """One commit of a merge."""
+
+    written: tuple[MergedKey, ...]
+    labels: tuple[LabelMark, ...]
+    """Set, or (commit_ts 0) deleted."""
+
+
+def merge_steps(
+    written: tuple[MergedKey, ...],
+    source: Ancestry,
+    target: Ancestry,
+    keys: KeyRange,
+    *,
+    namespace: str,
+    atomic: bool,
+) -> list[MergeStep]:
+    """Plans the commits that write these keys, in order, and so merge the whole range.
+
+    Each commit labels only the keys up to which it has merged: whoever finds a merge that stopped
+    half way sees how far it came. Raises TooLargeError.
+    """
+    parts = _new_parts(source, target, keys)
+    replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, parts)]
+    room = TRANSACTION_OPERATIONS_MAX - len(parts) - len(replaced)
+    if atomic:
+        _check_room(len(written), room)
+        chunks = [written]
+    else:
+        _check_room(1, room - len(parts))
+        # An operation and its precondition each name the namespace, the agent and the key.
+        names_bytes = 2 * len((namespace + target.parts[0].state.agent_id).encode())
+        chunks = _chunks(written, room - len(parts), names_bytes + _KEY_OVERHEAD_BYTES)
+    steps = []
+    before: dict[str, Part] = {}
+    for chunk, following in zip_longest(chunks, chunks[1:]):
+        if following:
+            end = _separator(chunk[-1].key, following[0].key)
+            after = _within(parts.values(), KeyRange(keys.start, end))
+            gone = [name for name in before if name not in after]
+        else:
+            after = parts
+            gone = [name for name in (*replaced, *before) if name not in after]
+        labels = [LabelMark(name, part.state.commit_ts) for name, part in after.items()]
+        labels += [LabelMark(name, 0) for name in gone]
+        steps.append(MergeStep(chunk, tuple(labels)))
+        before = after
+    return steps
+
+
+def _new_parts(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Part]:
+    """What the source contains and the target does not, by the names of the labels to set."""
+    target_id = target.parts[0].state.agent_id
+    parts = _within(source.parts, keys).items()
+    return {
+        name: part
+        for name, part in parts
+        if part.state.agent_id != target_id and not target.contains(part)
+    }
+
+
+def _within(parts: Iterable[Part], keys: KeyRange) -> dict[str, Part]:
+    """The parts cut to a range; of two for one label the later."""
+    found: dict[str, Part] = {}
+    for state, its_keys in parts:
+        overlap = its_keys.overlap(keys)
+        if overlap is not None:
+            part = Part(state, overlap)
+            name = label_name(part)
+            found[name] = max(part, found.get(name, part), key=lambda one: one.state.commit_ts)
+    return found
+
+
+def _is_replaced(name: str, old: Part, parts: Mapping[str, Part]) -> bool:
+    return name not in parts and any(part.includes(old) for part in parts.values())
+
+
+def _chunks(
+    written: tuple[MergedKey, ...], room: int, overhead_bytes: int
+) -> list[tuple[MergedKey, ...]]:
+    chunks: list[tuple[MergedKey, ...]] = []
+    start = size_bytes = 0
+    for place, merged in enumerate(written):
+        if place - start == room or size_bytes >= _STEP_BYTES_MAX:
+            chunks.append(written[start:place])
+            start, size_bytes = place, 0
+        size_bytes += overhead_bytes + 2 * len(merged.key.encode())
+        if merged.value is not ABSENT:
+            size_bytes += len(values.encode(merged.value).data)
+    return [*chunks, written[start:]]
+
+
+def _separator(last: str, following: str) -> str:
+    """The shortest beginning of the following key that lies above the last one."""
+    return next(following[:end] for end in range(1, len(following) + 1) if following[:end] > last)
+
+
+def _check_room(count: int, room: int) -> None:
+    if count <= room:
+        return
+    advice = "merge with atomic=False, or a prefix= at a time"
+    if room < 1:
+        advice = "the source has taken in too many agents since: merge an earlier source_at= first"
+    raise TooLargeError(
+        f"the merge writes {count} keys, and beside its labels one transaction holds {room}"
+        f" (transaction_operations_max); {advice}",
+        "transaction_operations_max",
+        TRANSACTION_OPERATIONS_MAX,
+        count + TRANSACTION_OPERATIONS_MAX - room,
+    )

@@ -1,0 +1,348 @@
+"""Checks events against the hashes that chain them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from statehouse.models.events import ACTIONS, ErasureMark
+from statehouse.models.state import Facts, bytes_of, us_of_datetime
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from statehouse.models.events import Metadata, Operation, Proof, ReplayEvent
+
+
+_FORMATS: Final = (b"\x01", b"\x02")
+
+
+class BodyError(ValueError):
+    """These are not the bytes of an event."""
+
+
+class BodyOperation(NamedTuple):
+    """One operation, with the SHA-256 of its value; kind 0: a delete, 1: JSON, 2: raw bytes."""
+
+    namespace: str
+    agent_id: str
+    key: str
+    version: int
+    kind: int
+    digest: bytes
+
+
+class BodyAction(NamedTuple):
+    """What an operation asked for, if it was no plain write or delete."""
+
+    place: int
+    """Its index in the transaction."""
+    action: int
+    ttl_us: int
+    digest: bytes
+    skipped: BodyOperation | None
+    """What was there already; such an operation is none of the event's."""
+
+
+class Body(msgspec.Struct, frozen=True, array_like=True):
+    """What an event's hash covers, besides the hash before it; later parts are left out."""
+
+    commit_ts: int
+    committed_at_us: int
+    txn_id: str
+    client_id: bytes
+    sequence: int
+    metadata: tuple[str, str, str, str, list[int], list[list[str]]]
+    """actor, reason, run_id, tool_call_id, causes, and pairs of free-form strings."""
+    preconditions: msgspec.Raw
+    operations: tuple[BodyOperation, ...]
+    level: int = 1
+    user: str = ""
+    ranges: msgspec.Raw = msgspec.Raw()
+    actions: tuple[BodyAction, ...] = ()
+
+    def words(self) -> list[str]:
+        """What each operation asked for, in the words of `Operation.action`."""
+        words = {action.place: ACTIONS.get(action.action, "") for action in self.actions}
+        skipped = {action.place for action in self.actions if action.skipped}
+        places = range(len(self.operations) + len(skipped))
+        return [words.get(place, "") for place in places if place not in skipped]
+
+
+_BODIES: Final = msgspec.msgpack.Decoder(Body)
+_LEAST: Final = b"\x98"
+"""How an array of eight parts begins: each event has as many."""
+
+
+def body_of(data: bytes) -> Body:
+    """Decodes the canonical bytes of an event; raises BodyError."""
+    if data[:1] not in _FORMATS:
+        raise BodyError(f"an event of unknown format {data[:1].hex() or 'none'}")
+    try:
+        return _BODIES.decode(data[1:])
+    except (ValueError, RecursionError) as error:
+        raise BodyError(f"the bytes of an event are malformed: {error}") from None
+
+
+def begins(data: bytes, commit_ts: int) -> bool:
+    """Whether these are the bytes of the event of that commit_ts; quicker than reading them."""
+    # After the format and the number of parts, which are one byte each.
+    number = msgspec.msgpack.encode(commit_ts)
+    return data[:1] in _FORMATS and data[1:2] >= _LEAST and data.startswith(number, 2)
+
+
+def _hash(previous_hash: bytes, body: bytes) -> bytes:
+    """The hash of an event."""
+    if body[:1] != _FORMATS[0]:
+        body = sha256(body).digest()
+    return sha256(previous_hash + body).digest()
+
+
+GENESIS: Final = bytes(32)
+"""The hash before the first event."""
+
+
+class Chain:
+    """Checks the hashes of consecutive events, starting from a trusted one."""
+
+    def __init__(self, commit_ts: int = 0, chain_hash: bytes = GENESIS) -> None:
+        self.commit_ts = commit_ts
+        self.chain_hash = chain_hash
+        self.trimmed = 0
+        """Events that are no longer kept, and were passed over."""
+
+    def pass_over(self, first: int, last: int, previous_hash: bytes, its_hash: bytes) -> str | None:
+        """As `advance`, over events that were trimmed: nothing proves those."""
+        if (first, previous_hash) != (self.commit_ts + 1, self.chain_hash):
+            return f"trimmed events from {first} on do not follow {self.chain_hash.hex()}"
+        self.trimmed += last + 1 - first
+        self.commit_ts, self.chain_hash = last, its_hash
+        return None
+
+    def advance(self, previous_hash: bytes, body: bytes, its_hash: bytes) -> str | None:
+        """Checks the next event and moves on to it; returns the fault in words, None if it fits."""
+        commit_ts = self.commit_ts + 1
+        if previous_hash != self.chain_hash:
+            expected = f"commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
+            return f"it follows {previous_hash.hex()}, and {expected}"
+        if _hash(previous_hash, body) != its_hash:
+            return f"its hash {its_hash.hex()} is not that of its bytes"
+        if not begins(body, commit_ts):
+            return f"its bytes are not those of commit_ts {commit_ts}"
+        self.commit_ts, self.chain_hash = commit_ts, its_hash
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Checked(Facts):
+    """What a check of kept events came to; bad_commit_ts: the first that does not agree."""
+
+    events: int
+    through: int
+    chain_hash: bytes
+    bad_commit_ts: int | None = None
+    fault: str = ""
+    trimmed: int = 0
+    """Events of a `whole` record that a rule of retention has removed."""
+
+    @property
+    def ok(self) -> bool:
+        """Everything agrees."""
+        return self.bad_commit_ts is None
+
+
+def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Checked:
+    """Checks events that were replayed with_proof, in commit order, wherever they were kept.
+
+    whole: they must be all events there are, as ``replay(everything=True)`` gives them, without a
+    gap but for what was trimmed; else, as for the events of one agent, each is checked by itself,
+    and against the one before where that is there. A value may be missing only if a later event
+    among them erases it, or if it was trimmed.
+    """
+    count, through, chain_hash, trimmed = 0, 0, GENESIS, 0
+    missing: list[tuple[int, Operation]] = []
+    for event in events:
+        fault = _order_fault(event, through, chain_hash, first=count == 0, whole=whole)
+        fault = fault or check_event(event, whole=whole)
+        if fault:
+            return Checked(count, through, chain_hash, event.commit_ts, fault, trimmed)
+        trimmed += event.commit_ts - through - 1 if whole and count else 0
+        count, through, chain_hash = count + 1, event.commit_ts, event.hash
+        missing = [one for one in missing if not _erases(event, *one)]
+        missing += [(event.commit_ts, one) for one in event.operations if one.erased]
+    if missing:
+        commit_ts, operation = missing[0]
+        fault = (
+            f"the value of key {operation.key!r} is missing, and no later event of agent "
+            f"{operation.agent_id!r} erases it"
+        )
+        return Checked(count, through, chain_hash, commit_ts, fault, trimmed)
+    return Checked(count, through, chain_hash, trimmed=trimmed)
+
+
+def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
+    """Whether an event erases a value that `commit_ts` wrote."""
+    for operation in event.operations:
+        mark = operation.mark
+        if (
+            isinstance(mark, ErasureMark)
+            and operation.namespace == erased.namespace
+            # In the replay of one agent, the erasure of a fork also covers what it inherited.
+            and (operation.agent_id == erased.agent_id or event.agent_id)
+            and mark.covers(erased.key, commit_ts)
+        ):
+            return True
+    return False
+
+
+def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
+    """What does not agree between an event and its proof, in words; None: all does.
+
+    whole: it tells of all agents.
+    """
+    proof = event.proof
+    if proof is None:
+        return "it has no proof; replay with_proof=True"
+    if _hash(proof.previous_hash, proof.body) != event.hash:
+        return f"its hash {event.hash.hex()} is not that of its bytes"
+    try:
+        body = body_of(proof.body)
+    except BodyError as error:
+        return str(error)
+    told_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
+    if (body.commit_ts, body.committed_at_us) != (event.commit_ts, told_at_us):
+        return f"its bytes are those of commit_ts {body.commit_ts} at {body.committed_at_us} us"
+    if (body.txn_id, body.metadata) != (event.txn_id, _as_written(event.metadata)):
+        return "its transaction id or metadata is not what was committed"
+    if whole and len(event.operations) != len(body.operations):
+        return f"it tells of {len(event.operations)} operations, and made {len(body.operations)}"
+    return _operations_fault(event, proof, body)
+
+
+def leaves_out(event: ReplayEvent) -> bool:
+    """Whether it lacks something that its transaction did to the agents it tells of.
+
+    A replay with a prefix may. False, if the proof is none: `check_event` tells that.
+    """
+    try:
+        body = body_of(event.proof.body if event.proof else b"")
+    except BodyError:
+        return False
+    marks = [operation.mark for operation in event.operations]
+    if len(marks) == 1 and isinstance(marks[0], ErasureMark) and marks[0].through:
+        return False  # A fork is not told that its ancestor was removed in the same commit.
+    told = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
+    did = Counter(operation[:2] for operation in body.operations)
+    return bool(did and not told) or any(count != did[scope] for scope, count in told.items())
+
+
+def _order_fault(
+    event: ReplayEvent, through: int, chain_hash: bytes, *, first: bool, whole: bool
+) -> str | None:
+    if event.commit_ts <= through:
+        return f"it stands after commit_ts {through}"
+    follows = event.commit_ts == through + 1
+    if event.proof is not None and event.proof.trimmed_from:
+        # Trimming may have gone on since the event before was read.
+        begins_after = event.proof.trimmed_from - 1
+        follows = begins_after <= through
+        if begins_after == through and event.proof.hash_before_trimmed != chain_hash:
+            return f"the trimmed events before it do not follow {chain_hash.hex()}"
+        if follows:
+            return None
+    if whole and not follows and not first:
+        return f"the events between commit_ts {through} and it are missing"
+    known = follows and (not first or event.commit_ts == 1)
+    if known and event.proof is not None and event.proof.previous_hash != chain_hash:
+        follows_hash = event.proof.previous_hash.hex()
+        return f"it follows {follows_hash}, and the one before is {chain_hash.hex()}"
+    return None
+
+
+def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
+    committed = {
+        operation[:4]: (operation, word)
+        for operation, word in zip(body.operations, body.words(), strict=False)
+    }
+    if not len(proof.stored) == len(event.operations) == len(proof.salts or event.operations):
+        return "its proof is of other operations"
+    salts = proof.salts or (b"",) * len(event.operations)
+    for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
+        written = _as_recorded(operation, stored, salt)
+        recorded, action = committed.get(written[:4], (None, ""))
+        is_gone = operation.erased or operation.trimmed
+        is_same = recorded == written or (recorded is not None and is_gone)
+        if not is_same or action != operation.action:
+            what = operation.mark or f"version {operation.version} of key {operation.key!r}"
+            return f"{what} is not what was committed"
+    return None
+
+
+def _as_written(metadata: Metadata) -> tuple[Any, ...]:
+    return (
+        metadata.actor,
+        metadata.reason,
+        metadata.run_id,
+        metadata.tool_call_id,
+        list(metadata.caused_by),
+        [list(pair) for pair in sorted(metadata.extra.items())],
+    )
+
+
+def _as_recorded(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:
+    """The operation as its event records it."""
+    agent_id, key, kind, value = operation.agent_id, operation.key, 0, b""
+    if operation.mark is not None:
+        agent_id, key, value = _recorded_mark(operation)
+        kind = 1 if value else 0
+    elif not operation.deleted:
+        value = stored or b""
+        kind = 2 if isinstance(operation.value, bytes) else 1
+    # Users and roles belong to no namespace that a client can name.
+    namespace = operation.namespace or _ACCESS
+    digest = sha256(salt + value).digest()
+    return BodyOperation(namespace, agent_id, key, operation.version, kind, digest)
+
+
+_ACCESS: Final = "\0access"
+
+
+def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
+    """Agent, key and value under which a mark is recorded: names that no client can give."""
+    mark: Any = operation.mark
+    agent_id, is_gone = operation.agent_id, getattr(mark, "deleted", False)
+    parts: Any = None
+    match mark.kind:
+        case "label":
+            key, parts, is_gone = f"\0label\0{mark.name}", mark.commit_ts, not mark.commit_ts
+        case "fork":
+            key, parts = "\0fork", [mark.parent_id, mark.commit_ts]
+        case "removal":
+            key = "\0removed"
+        case "erasure":
+            key, parts = "\0erased", [mark.key, mark.prefix, mark.before]
+        case "lease":
+            key, is_gone = f"\0lease\0{mark.name}", not mark.ttl_us
+            parts = [mark.holder, mark.ttl_us]
+        case "cursor":
+            agent_id, key = "\0cursors", mark.name
+            parts = [mark.position, mark.agent_id, mark.prefix]
+        case "rule":
+            agent_id, key = "\0rules", bytes_of([mark.agent_prefix, mark.key_prefix]).decode()
+            parts = [mark.versions, mark.duration_us]
+        case "user":
+            tokens = [[one.token_id, one.digest, one.ends_at_us] for one in mark.tokens]
+            agent_id, key, parts = _ACCESS, f"user/{mark.name}", [list(mark.roles), tokens]
+        case "role":
+            agent_id, key = _ACCESS, f"role/{mark.name}"
+            parts = [[list(one.verbs), one.namespace, one.agents, one.exact] for one in mark.grants]
+            if quota := {name: bound for name, bound in mark.quota.to_dict().items() if bound}:
+                parts = {"grants": parts, "quota": quota}
+        case _:
+            agent_id, key = _ACCESS, f"ban/{mark.owner or mark.serial}"
+            parts = mark.began_before_s if mark.owner else None
+    return agent_id, key, b"" if is_gone else bytes_of(parts)

@@ -1,0 +1,82 @@
+"""Builds requests as format 1 stored them, to match the calls that earlier releases recorded.
+
+That format kept no trace of secrets, and only the type of values such as a Path or a Decimal.
+Nothing here is ever stored.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import re
+from enum import Enum
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final
+
+from statehouse.recorder import providers
+from statehouse.recorder.calls import MODEL, TOOL, Question
+from statehouse.recorder.redaction import HIDDEN, without_credentials, without_keys
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_OMITTED: Final = re.compile(rf'{HIDDEN}|"<[\w.<>]+>"|"\*{{10}}"')
+
+
+def tool_question(name: str, arguments: Mapping[str, Any]) -> Question:
+    """Returns a call of a tool."""
+    encoded = {parameter: _plain_or_type(value) for parameter, value in arguments.items()}
+    return Question(TOOL, name, {"arguments": _without_credentials(encoded)})
+
+
+def model_question(request: Any, content: bytes) -> Question:
+    """Returns an HTTP request."""
+    fields: dict[str, Any] = {"target": providers.target_of(request)}
+    if content:
+        try:
+            fields["body"] = _without_credentials(json.loads(content))
+        except ValueError:
+            upload, content = providers.upload_of(request, content)
+            fields["body"] = upload | {"sha256": sha256(content).hexdigest()}
+    elif query := without_keys(f"?{request.url.query.decode()}")[1:]:
+        fields["query_sha256"] = sha256(query.encode()).hexdigest()
+    model = providers.model_of(fields["target"], fields.get("body"))
+    return Question(MODEL, model or fields["target"], fields)
+
+
+def is_complete(question: Question) -> bool:
+    """Whether the request holds all of its values."""
+    return not _OMITTED.search(json.dumps(question.request))
+
+
+def _without_credentials(body: Any) -> Any:
+    return without_credentials(body, lambda _: HIDDEN, in_json_text=False)
+
+
+def _plain_or_type(value: Any) -> Any:
+    try:
+        return _plain(value)
+    except Exception:  # It contains itself, or its own code fails.
+        return f"<{type(value).__qualname__}>"
+
+
+def _plain(value: Any) -> Any:
+    if value is None or isinstance(value, str | bool | int):
+        return value.value if isinstance(value, Enum) else value
+    if isinstance(value, float):
+        return value if math.isfinite(value) else str(value)
+    if isinstance(value, dict):
+        return {str(name): _plain(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(item) for item in value]
+    if isinstance(value, set | frozenset):
+        return sorted(map(_plain, value), key=repr)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = (field.name for field in dataclasses.fields(value))
+        return {name: _plain(getattr(value, name)) for name in names}
+    if callable(dump := getattr(value, "model_dump", None)) and not isinstance(value, type):
+        return _plain(dump(mode="json"))
+    if callable(text := getattr(value, "isoformat", None)):
+        return text()
+    return f"<{type(value).__qualname__}>"

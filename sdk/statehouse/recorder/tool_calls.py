@@ -1,0 +1,180 @@
+"""Redacts credentials in the tool calls of a model's response, streamed or not.
+
+Providers send the arguments as an object (Anthropic's `input`, Google's `args`), as JSON text
+(OpenAI's `arguments`), as fragments of JSON text over many events, or as fragments of single
+values (Google's `partialArgs`). Other fields stay: a `token` of `logprobs` is not a secret.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from statehouse.recorder.redaction import json_without_credentials, without_credentials
+
+if TYPE_CHECKING:
+    from statehouse.recorder.redaction import Hide
+
+    Fragments = list[tuple[dict[str, Any], str]]
+    """Each as the object that holds it, and its field."""
+
+_EVENT_END: Final = re.compile(r"(\r\n\r\n|\n\n|\r\r)")
+_LINE_END: Final = re.compile(r"\r\n|\n|\r")
+_ARGUMENTS: Final = re.compile(r'"(arguments|args|input|partial_json|partialArgs|delta)"\s*:')
+_ARGUMENT_DELTAS: Final = ("arguments.delta", "tool_call_input.delta")
+_VALUE_FIELDS: Final = ("stringValue", "numberValue")
+
+
+def without_tool_credentials(response: dict[str, Any], hide: Hide) -> dict[str, Any]:
+    """Returns the response as it may be stored; it is equal to `response` if nothing is hidden."""
+    if "body" in response:
+        body = json.loads(json.dumps(response["body"]))
+        _Redactor(hide).redact([body])
+        return response | {"body": body}
+    if "text" not in response:
+        return response
+    text, content_type = response["text"], response.get("content_type", "")
+    if "event-stream" in content_type or text.startswith(("data:", "event:")):
+        blocks = _EVENT_END.split(text)
+        return response | {"text": _redact_blocks(blocks, list(map(_data_of, blocks)), hide)}
+    if "json" in content_type:  # One object a line, or a body that broke off.
+        lines = re.split("(\n)", text) if _subtype(content_type) != "json" else [text]
+        return response | {"text": _redact_blocks(lines, lines, hide)}
+    return response
+
+
+def _subtype(content_type: str) -> str:
+    return content_type.partition(";")[0].rpartition("/")[2].strip()
+
+
+def _data_of(event: str) -> str:
+    return "\n".join(line[5:] for line in _LINE_END.split(event) if line.startswith("data:"))
+
+
+def _redact_blocks(blocks: list[str], payloads: list[str], hide: Hide) -> str:
+    """Joins the blocks again, with a new payload in those that held a credential."""
+    events, redacted = {}, list(blocks)
+    for index, payload in enumerate(payloads):
+        try:
+            events[index] = json.loads(payload)
+        except ValueError:
+            # It broke off, so no client can read it, and nothing tells which part is a secret.
+            if payload and (start := _ARGUMENTS.search(blocks[index])):
+                redacted[index] = blocks[index][: start.end()]
+    before = {index: json.dumps(event) for index, event in events.items()}
+    _Redactor(hide).redact(list(events.values()))
+    for index, event in events.items():
+        if (after := json.dumps(event)) == before[index]:
+            continue
+        if blocks[index] == payloads[index]:
+            redacted[index] = after
+        else:
+            lines = [line for line in _LINE_END.split(blocks[index]) if line[:5] != "data:"]
+            redacted[index] = "\n".join([*filter(None, lines), f"data: {after}"])
+    return "".join(redacted)
+
+
+class _Redactor:
+    """Redacts the events of one response in place."""
+
+    def __init__(self, hide: Hide) -> None:
+        self._hide = hide
+        self._texts: dict[tuple[Any, ...], Fragments] = {}
+        self._values: dict[tuple[Any, ...], Fragments] = {}
+
+    def redact(self, events: list[Any]) -> None:
+        self._visit(events, ())
+        for fragments in self._texts.values():
+            self._redact_text(fragments)
+        for (*_, json_path), fragments in self._values.items():
+            self._redact_value(json_path, fragments)
+
+    def _visit(self, node: Any, call: tuple[str, ...]) -> None:
+        """`call` holds the indexes by which events name the tool call that they continue."""
+        if isinstance(node, list):
+            for item in node:
+                self._visit(item, call)
+        if not isinstance(node, dict):
+            return
+        call += tuple(str(node[name]) for name in ("index", "output_index") if name in node)
+        if isinstance(node.get("jsonPath"), str):
+            self._add_value(node, call)
+        for name, value in node.items():
+            if not _holds_arguments(node, name):
+                self._visit(value, call)
+            elif isinstance(value, str):
+                self._add_text(node, name, call)
+            else:
+                node[name] = without_credentials(value, self._hide)
+
+    def _add_text(self, node: dict[str, Any], name: str, call: tuple[str, ...]) -> None:
+        if not node[name]:
+            return
+        # Some providers give all calls the same index, so a complete object ends a call.
+        fragments = self._texts.get((*call, name), [])
+        if fragments and _ends_before(fragments, node[name]):
+            self._redact_text(fragments)
+            fragments = []
+        fragments.append((node, name))
+        self._texts[*call, name] = fragments
+
+    def _add_value(self, node: dict[str, Any], call: tuple[str, ...]) -> None:
+        key = (*call, node["jsonPath"])
+        fragments = self._values.setdefault(key, [])
+        fragments += [(node, name) for name in _VALUE_FIELDS if name in node]
+        if not node.get("willContinue"):
+            self._redact_value(node["jsonPath"], self._values.pop(key))
+
+    def _redact_text(self, fragments: Fragments) -> None:
+        text = _joined(fragments)
+        if (allowed := json_without_credentials(text, self._hide)) != text:
+            _replace(fragments, allowed)
+
+    def _redact_value(self, json_path: str, fragments: Fragments) -> None:
+        if not fragments:
+            return
+        node, name = fragments[0]
+        value = _joined(fragments) if name == "stringValue" else node[name]
+        names = re.findall(r"[^$.\[\]'\"]+", re.sub(r"\[\d+\]", "", json_path))
+        allowed = value
+        for field in reversed(names):
+            allowed = {field: allowed}
+        allowed = without_credentials(allowed, self._hide)
+        while isinstance(allowed, dict):
+            (allowed,) = allowed.values()
+        if allowed != value:
+            node.pop("numberValue", None)
+            _replace([(holder, "stringValue") for holder, _ in fragments], allowed)
+
+
+def _holds_arguments(node: dict[str, Any], name: str) -> bool:
+    kind = str(node.get("type"))
+    if name == "input":
+        return "name" in node or "tool_call_input" in kind
+    if name == "delta":
+        return kind.endswith(_ARGUMENT_DELTAS)
+    return name in ("arguments", "args", "partial_json")
+
+
+def _ends_before(fragments: Fragments, following: str) -> bool:
+    """Whether the following text belongs to another call."""
+    node, name = fragments[-1]
+    if not (node[name].rstrip().endswith("}") or following.lstrip().startswith("{")):
+        return False
+    text = _joined(fragments)
+    try:
+        json.loads(text)
+    except ValueError:
+        return not text.lstrip().startswith("{")
+    return True
+
+
+def _joined(fragments: Fragments) -> str:
+    return "".join(str(node[name]) for node, name in fragments)
+
+
+def _replace(fragments: Fragments, text: str) -> None:
+    """Puts the text into the first fragment, and empties the others."""
+    for node, name in fragments:
+        node[name], text = text, ""

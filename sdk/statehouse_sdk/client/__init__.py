@@ -1,1 +1,0 @@
-"""Holds the clients: written for asyncio, and generated from that for threads."""

@@ -1,0 +1,391 @@
+"""Applies committed log entries: turns submissions into rows, the same on every node.
+
+One `Engine` serves one apply of one or more groups; each group sees the changes of those before it.
+The engine is pure: it reads through a `View` and returns its changes as `Effects`. A bad submission
+gets a `Refused`, the same on every node. InvariantViolation (the store contradicts itself) and
+CodecError (a row or group cannot be read) mean that the node must stop.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec import structs
+
+from statehouse_server.core import codec, feature_levels, limits, system_records
+from statehouse_server.core.apply import erasure, preconditions
+from statehouse_server.core.apply.actions import Writes
+from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.ranges import Ranges
+from statehouse_server.core.apply.repeats import repeated_answer
+from statehouse_server.core.apply.retention import watermarks
+from statehouse_server.core.apply.retention.pins import merged_agents
+from statehouse_server.core.apply.retention.trimming import Trimming
+from statehouse_server.core.apply.sessions import Sessions
+from statehouse_server.core.apply.system_preconditions import access_after, marks_refusal
+from statehouse_server.core.apply.timers import Timers
+from statehouse_server.core.codec import CodecError, Head, fingerprint
+from statehouse_server.core.keys import Table, agent_key, names, terminated
+from statehouse_server.core.model import (
+    Action,
+    ActionRow,
+    Committed,
+    Kind,
+    Operation,
+    Refused,
+    Transaction,
+)
+from statehouse_server.core.system_records import access
+from statehouse_server.core.system_records.access import AccessMark
+from statehouse_server.core.validation import shape_fault
+from statehouse_server.core.view import Effects
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from statehouse_server.core.apply.retention.watermarks import Sweep
+    from statehouse_server.core.codec import Group, Receipt
+    from statehouse_server.core.model import Answer, Ending, Submission
+    from statehouse_server.core.view import Delete, Put, View
+
+
+_TOMBSTONE = Kind.TOMBSTONE.value
+_EXPIRE = Action.EXPIRE.value
+_EVENT_BYTES = 200
+"""About what a small event takes, with its index rows."""
+_GROUPS_EXPIRED_MAX = limits.RECEIPT_GROUPS_EXPIRED_MAX
+
+
+Entry = TypeVar("Entry")
+
+
+def batches(entries: Iterable[tuple[Entry, Group]]) -> Iterator[list[tuple[Entry, Group]]]:
+    """Yields log entries that may share an apply; one that forgets something stands alone."""
+    batch: list[tuple[Entry, Group]] = []
+    for entry, group in entries:
+        if batch and (group.is_alone or batch[-1][1].is_alone):
+            yield batch
+            batch = []
+        batch.append((entry, group))
+    yield batch
+
+
+class Engine:
+    """The changes that the groups applied so far make to a view."""
+
+    def __init__(self, view: View) -> None:
+        head = view.head()
+        self._view = view
+        self._level = head.level
+        self._claims = head.claims
+        self._erasures = head.erasures
+        self._erased = head.erased
+        self._erasing: set[bytes] = set()
+        """The agents whose erasure this apply has begun."""
+        self._trimmed = head.trimmed
+        self.trimmed_bytes = 0
+        """The size of the rows that this apply has trimmed, before compression; an estimate."""
+        self._sweep: Sweep | None = None
+        """How far trimming has come, if this apply changes it."""
+        self._forgotten: tuple[list[Put], list[Delete]] = ([], [])
+        """What the step of an erasure, or of trimming, has changed."""
+        self._sessions = Sessions(view)
+        self._commits = Commits(view)
+        self._timers = Timers(view)
+
+    @cached_property
+    def _ranges(self) -> Ranges:
+        """Only transactions that have listed keys need it."""
+        return Ranges(self._view, self._commits)
+
+    def apply(self, group: Group, index: int) -> list[Answer]:
+        """Applies a group and returns an answer for each submission; log indexes must ascend."""
+        commits, sessions = self._commits, self._sessions
+        self._level = max(self._level, group.level)
+        time_us = commits.begin_group(group, self._level)
+        before = commits.commit_ts
+        is_trimming = group.trims and not self._erasures
+        groups = limits.TRIMMED_RECEIPT_GROUPS_MAX if is_trimming else _GROUPS_EXPIRED_MAX
+        sessions.expire(time_us, before, groups)
+        answers = [self._submit(encoded, time_us, index) for encoded in group.submissions]
+        commits.end_group(before)
+        if group.erases and self._erasures:
+            self._erase(index)
+        elif is_trimming and not self._erasures:
+            self._trim(time_us)
+        sessions.end_group(index, time_us, commits.commit_ts)
+        return answers
+
+    def effects(self) -> Effects:
+        """Returns all changes; the engine cannot be used again."""
+        commits, sessions = self._commits, self._sessions
+        puts = commits.puts
+        deletes: list[Delete] = []
+        live = commits.add_rows(puts, deletes)
+        leases = self._timers.add_rows(puts, deletes)
+        sessions.add_rows(puts, deletes)
+        puts += self._forgotten[0]
+        deletes += self._forgotten[1]
+        if self._sweep is not None:
+            puts.append((Table.TRIMMED, watermarks.SWEEP, watermarks.encode_sweep(self._sweep)))
+        head = Head(
+            commit_ts=commits.commit_ts,
+            committed_at_us=commits.committed_at_us,
+            chain_hash=commits.chain_hash,
+            sessions_floor=sessions.floor,
+            receipts_from=sessions.receipts_from,
+            level=self._level,
+            claims=self._claims,
+            removals=commits.removals,
+            erasures=self._erasures,
+            erased=self._erased,
+            version=commits.version,
+            rules=commits.rules,
+            trimmed=self._trimmed,
+            access=commits.access,
+        )
+        return Effects(puts, deletes, head, commits.written, live, leases)
+
+    # -- One submission
+
+    def _submit(self, encoded: bytes, time_us: int, index: int) -> Answer:
+        try:
+            submission = codec.decode_submission(encoded)
+            if not submission.transaction:
+                return self._end(submission.endings, time_us)
+            transaction = codec.decode_transaction(submission.transaction)
+        except CodecError as error:
+            return preconditions.invalid(str(error))
+        marked = system_records.has_marks(transaction)
+        fault = shape_fault(submission, transaction, marked=marked)
+        if marked and fault is None and self._level < feature_levels.QUOTA_LEVEL:
+            # Earlier releases know no such mark: it must leave as little behind here as there.
+            is_access = transaction.operations[0].namespace == access.NAMESPACE
+            if is_access and self._level < feature_levels.needed_by(transaction):
+                fault = feature_levels.too_early(self._level)
+        is_early = self._level < feature_levels.REMOVING_ERASURE_LEVEL
+        if marked and fault is None and is_early and system_records.erases_and_removes(transaction):
+            fault = feature_levels.too_early(self._level)
+        if fault is not None:
+            return preconditions.invalid(fault)
+        if marked and transaction.operations[0].action == Action.RENEW:
+            return self._renew(transaction.operations[0], time_us, index)
+        earlier = self._sessions.find_receipt(submission, transaction)
+        if isinstance(earlier, Refused):
+            return earlier
+        if earlier is not None:
+            return self._repeat_answer(earlier, submission, transaction)
+        if self._erasures:
+            erased = self._erased_agent(transaction)
+            if erased:
+                # No receipt: the same op id may be tried again, and is decided then.
+                return preconditions.erasing(erased)
+        answer: Answer | None = self._refusal(transaction, submission.read_at, index, marked=marked)
+        if answer is None:
+            answer = self._commit(transaction, submission.user, index, marked=marked)
+        self._sessions.remember(submission, transaction, answer, index)
+        return answer
+
+    def _repeat_answer(
+        self, receipt: Receipt, submission: Submission, transaction: Transaction
+    ) -> Answer:
+        """Repeats the first answer to an op id if the transaction is the same."""
+        if not isinstance(receipt, int):
+            first, refused = receipt
+            same = fingerprint(submission.transaction) == first
+            return refused if same else preconditions.op_id_reused(transaction.sequence)
+        event = codec.decode_event(self._commits.event_row(receipt))
+        answer = repeated_answer(event, transaction, submission.user, self._commits.records)
+        return answer or preconditions.op_id_reused(transaction.sequence)
+
+    def _refusal(
+        self, transaction: Transaction, read_at: int, index: int, *, marked: bool
+    ) -> Refused | None:
+        """Checks everything that the state before the transaction decides."""
+        commits = self._commits
+        refused = None
+        if transaction.preconditions:
+            refused = preconditions.conditions_refusal(transaction.preconditions, read_at, commits)
+        if transaction.ranges and refused is None:
+            refused = self._ranges.refusal(transaction.ranges, index)
+        if self._claims and refused is None:
+            refused = preconditions.owner_refusal(transaction, commits)
+        causes = transaction.metadata.caused_by
+        if causes and refused is None:
+            refused = preconditions.causes_refusal(causes, commits.commit_ts)
+        if marked and refused is None:
+            refused = marks_refusal(transaction, commits)
+        if marked and refused is None and self._erased[0]:
+            refused = self._ranges.merge_refusal(transaction)
+        return refused
+
+    def _commit(self, transaction: Transaction, user: str, index: int, *, marked: bool) -> Answer:
+        commits = self._commits
+        if marked:
+            transaction = system_records.with_own_commit(transaction, commits.commit_ts + 1)
+        operations = transaction.operations
+        for operation in operations:
+            if operation.action or operation.ttl_us:
+                return self._commit_actions(transaction, user, index, marked=marked)
+        if marked:
+            self._set_marks(operations, index)
+        answer = commits.commit(transaction, operations, commits.salts, user)
+        if marked and operations[0].key == system_records.ERASED:
+            self._begin_erasure(operations[0], answer)
+        if marked and operations[-1].key == system_records.REMOVED:
+            self._remove(operations[-1])
+        return answer
+
+    def _commit_actions(
+        self, transaction: Transaction, user: str, index: int, *, marked: bool
+    ) -> Answer:
+        """Commits a transaction that does more than to write and to delete."""
+        commits = self._commits
+        writes = Writes(transaction, commits)
+        if writes.refused is not None:
+            return writes.refused
+        if marked:
+            self._set_marks(transaction.operations, index)
+        salts, actions = iter(writes.salts), tuple(writes.actions)
+        answer = commits.commit(transaction, writes.operations, salts, user, actions)
+        for key, ttl_us in writes.ttls():
+            self._timers.start_expiry(key, answer.committed_at_us + ttl_us, answer.commit_ts)
+        return writes.answer(answer)
+
+    def _set_marks(self, operations: tuple[Operation, ...], index: int) -> None:
+        """Does what a fork and leases change besides their records."""
+        for operation in operations:
+            agent_id, key = operation.agent_id, operation.key
+            if not system_records.is_mark(agent_id, key) or agent_id == system_records.CURSORS:
+                continue
+            mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
+            if isinstance(mark, AccessMark):
+                self._commits.access = access_after(mark, self._commits)
+                continue
+            agent = agent_key(operation.namespace, agent_id)
+            if isinstance(mark, system_records.Fork) or (
+                isinstance(mark, system_records.Label) and mark.commit_ts
+            ):
+                self._commits.pin(agent, key, mark)
+            if isinstance(mark, system_records.Rule):
+                is_new = not self._holds_value(agent, agent + terminated(key))
+                self._commits.rules += is_new - mark.deleted
+                self._sweep = structs.replace(self._last_sweep(), through=0, ended_at_us=0)
+            elif isinstance(mark, system_records.Fork):
+                self._commits.begin_fork(agent, agent_id, mark.parent_id, mark.commit_ts)
+            elif isinstance(mark, system_records.Lease):
+                lease = agent + terminated(key)
+                if not mark.name:
+                    self._claims += 1 if mark.ttl_us else -1
+                if mark.ttl_us:
+                    self._timers.renew_lease(lease, index, mark.ttl_us)
+                else:
+                    self._timers.end_lease(lease)
+
+    def _remove(self, operation: Operation) -> None:
+        """Ends an agent with all its keys and leases, whatever their number."""
+        commits = self._commits
+        agent = agent_key(operation.namespace, operation.agent_id)
+        self._claims -= self._holds_value(agent, agent + terminated(system_records.LEASE))
+        commits.end_agent(agent)
+
+    def _holds_value(self, agent: bytes, key: bytes) -> bool:
+        latest = self._commits.latest_of(agent, key)
+        return latest is not None and latest[2] != _TOMBSTONE
+
+    # -- Erasures
+
+    def _begin_erasure(self, operation: Operation, answer: Committed) -> None:
+        agent_id, key = operation.agent_id, operation.key
+        mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
+        agent = agent_key(operation.namespace, agent_id)
+        if isinstance(mark, system_records.Erasure):
+            job = erasure.new_job(agent, mark, answer.commit_ts, answer.committed_at_us)
+            self._commits.puts.append(job)
+            self._erasing.add(agent)
+            self._erasures += 1
+
+    def _erased_agent(self, transaction: Transaction) -> str:
+        """Returns the first agent of a transaction that is being erased, or inherits from one."""
+        scopes = {
+            (one.namespace, one.agent_id)
+            for some in (transaction.operations, transaction.preconditions, transaction.ranges)
+            for one in some
+        }
+        agents = self._commits.agents
+        read: list[tuple[str, list[bytes]]] = []
+        for namespace, agent_id in sorted(scopes):
+            agent = agent_key(namespace, agent_id)
+            read.append((agent_id, [agent, *[one.agent for one in agents.ancestry(agent)]]))
+        if self._level >= feature_levels.MERGED_ERASURE_LEVEL:
+            read += merged_agents(transaction, self._commits)
+        for agent_id, keys in read:
+            for key in keys:
+                if key in self._erasing or self._view.get(Table.ERASURES, key) is not None:
+                    return agent_id
+        return ""
+
+    def _erase(self, index: int) -> None:
+        step = erasure.Step(self._view, self._commits)
+        done = step.run()
+        self._forgotten = step.puts, step.deletes
+        if done:
+            self._erasures -= 1
+            self._erased = max(self._erased[0], done), index
+
+    # -- Retention
+
+    def _last_sweep(self) -> Sweep:
+        return watermarks.sweep_of(self._view) if self._sweep is None else self._sweep
+
+    def _trim(self, time_us: int) -> None:
+        horizon = self._sessions.horizon(time_us, self._commits.commit_ts)
+        step = Trimming(self._view, self._commits, time_us, horizon, self._last_sweep())
+        step.run()
+        self._forgotten = [(*place, row) for place, row in step.puts.items()], list(step.deletes)
+        self._sweep, self._trimmed = step.sweep, max(self._trimmed, step.through)
+        self.trimmed_bytes += step.trimmed.size_bytes + step.trimmed.events * _EVENT_BYTES
+
+    # -- What ends by itself
+
+    def _renew(self, operation: Operation, time_us: int, index: int) -> Answer:
+        """Lets a lease go on. Makes no event, and a retry does no harm."""
+        commits = self._commits
+        agent = agent_key(operation.namespace, operation.agent_id)
+        key = agent + terminated(operation.key)
+        latest, lease = commits.latest_of(agent, key), self._timers.lease(key)
+        if latest is None or lease is None or str(latest[1]).encode() != operation.value:
+            return preconditions.lease_lost(operation, commits)
+        self._timers.renew_lease(key, index, lease.ttl_us)
+        return Committed(commits.commit_ts, time_us, (latest[0],))
+
+    def _end(self, endings: tuple[Ending, ...], time_us: int) -> Answer:
+        """Ends values and leases that the leader found expired, where that still holds."""
+        operations = []
+        for ending in endings:
+            namespace, agent_id, name = names(ending.key)
+            if self._is_over(ending, agent_key(namespace, agent_id), name, time_us):
+                operations.append(Operation(namespace, agent_id, name, _TOMBSTONE, b""))
+        if not operations:
+            return Committed(self._commits.commit_ts, time_us, ())
+        transaction = Transaction(b"", 0, "expired", tuple(operations))
+        rows = tuple([ActionRow(place, _EXPIRE) for place in range(len(operations))])
+        return self._commits.commit(transaction, operations, self._commits.salts, actions=rows)
+
+    def _is_over(self, ending: Ending, agent: bytes, name: str, time_us: int) -> bool:
+        key, timers = ending.key, self._timers
+        if name.startswith(system_records.LEASE):
+            lease = timers.lease(key)
+            if lease is None or lease.renewed_at != ending.number:
+                return False
+            timers.end_lease(key)
+            # The agent may have been removed meanwhile.
+            is_held = self._holds_value(agent, key)
+            self._claims -= is_held and name == system_records.LEASE
+            return is_held
+        commit_ts = timers.expire(key, ending.number, time_us)
+        latest = self._commits.latest_of(agent, key)
+        if latest is None or latest[1] <= self._commits.generation_start(agent):
+            return False
+        return latest[1] == commit_ts and latest[2] != _TOMBSTONE

@@ -1,0 +1,177 @@
+"""Decides which versions are needed: by a rule, by a label or a fork, by a cursor, by a receipt."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from statehouse_server.core import codec, feature_levels, limits, system_records
+from statehouse_server.core.apply.retention import watermarks
+from statehouse_server.core.apply.retention.pins import is_merge_label
+from statehouse_server.core.keys import (
+    Table,
+    agent_key,
+    last_name,
+    number_of,
+    record_key,
+    record_place,
+    terminated,
+    u64,
+)
+from statehouse_server.core.model import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from statehouse_server.core.apply.commits import Commits
+    from statehouse_server.core.model import EventOperationRow
+    from statehouse_server.core.system_records import Rule
+    from statehouse_server.core.view import StoredRows
+
+
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
+
+
+class Replaced(NamedTuple):
+    """What ended a version that nothing needs."""
+
+    commit_ts: int
+    at_us: int
+    by: bytes
+    """The key of the record that replaced it; empty: the agent was removed."""
+    is_bare: bool = False
+    """Whether that one was trimmed together with its event."""
+
+
+class Needs:
+    """The needs as of one log entry."""
+
+    def __init__(
+        self,
+        rows: StoredRows,
+        commits: Commits,
+        now_us: int,
+        rules: Mapping[str, list[Rule]] | None = None,
+    ) -> None:
+        """rules: of each namespace, to try them out; None: those that are set."""
+        self.pinned = 0
+        """The versions that only a label or a fork needs."""
+        self._rows = rows
+        self._commits = commits
+        self._now_us = now_us
+        self._given = rules
+        self._rules: dict[str, list[Rule]] = {}
+        self._cursors: dict[str, dict[bytes, int]] = {}
+        """How far the readers of each agent have come; b"": of all."""
+
+    def end_of(self, row: EventOperationRow, commit_ts: int) -> Replaced | None:
+        """Returns what ended the version that an operation made; None: it is still needed."""
+        since_us = self._kept_since(row)
+        if since_us is None:
+            return None
+        agent = agent_key(row.namespace, row.agent_id)
+        key = agent + terminated(row.key)
+        end, removal = self._replaced(key, commit_ts, row.version), self._removed(agent, commit_ts)
+        if removal is not None and (end is None or removal.commit_ts < end.commit_ts):
+            end = removal
+        if end is None or end.at_us >= since_us:
+            return None
+        # Of a removed agent no version is the last.
+        if removal is not None and removal.at_us >= since_us:
+            return None
+        if removal is None:
+            latest, rule = self._commits.latest_of(agent, key), self._rule(row)
+            if rule and latest is not None and latest[0] - row.version < rule.versions:
+                return None
+        if self._commits.pins.has_within(agent, commit_ts, end.commit_ts, since_us):
+            self.pinned += 1
+            return None
+        return end
+
+    def is_skip_needed(self, row: EventOperationRow, committed_at_us: int) -> bool:
+        """Whether an event must stay that only says that this version was there already."""
+        since_us = self._kept_since(row)
+        return since_us is None or committed_at_us >= since_us
+
+    def _kept_since(self, row: EventOperationRow) -> int | None:
+        """Returns the time since when everything about a key is kept; None: always."""
+        rule = self._rule(row)
+        if rule is None or rule.keeps_all or row.key in system_records.FOR_EVER:
+            return None
+        # Without them a later merge cannot tell which changes two agents already share.
+        if is_merge_label(row.key) and self._commits.level >= feature_levels.RETAINED_MERGE_LEVEL:
+            return None
+        return self._now_us - max(rule.duration_us, limits.RECEIPT_WINDOW_US)
+
+    def rules(self, namespace: str) -> list[Rule]:
+        """The rules that are set in a namespace."""
+        some = self._marks(namespace, system_records.RULES)
+        return [system_records.rule_of(name, kind, value) for name, kind, value in some]
+
+    def is_unread(self, row: EventOperationRow, commit_ts: int) -> bool:
+        """Whether a cursor still has to read the event of an operation."""
+        if row.namespace not in self._cursors:
+            self._cursors[row.namespace] = self._find_cursors(row.namespace)
+        through = self._cursors[row.namespace]
+        if not through:
+            return False
+        agent = agent_key(row.namespace, row.agent_id)
+        return commit_ts > min(through.get(agent, commit_ts), through.get(b"", commit_ts))
+
+    def _replaced(self, key: bytes, commit_ts: int, version: int) -> Replaced | None:
+        newer = self._rows.last(Table.RECORDS, record_key(key, commit_ts, version + 1))
+        if newer is None or not newer[0].startswith(key):
+            return None
+        newer_ts, _ = record_place(newer[0])
+        _, at_us = codec.decode_record_header(newer[1])
+        return Replaced(newer_ts, at_us, newer[0], watermarks.is_bare(newer[1]))
+
+    def _removed(self, agent: bytes, commit_ts: int) -> Replaced | None:
+        """Returns the end of the agent's life that a commit belongs to."""
+        if not self._commits.removals:
+            return None
+        removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
+        if removal is None or not removal[0].startswith(agent):
+            return None
+        event = codec.decode_event(self._commits.event_row(number_of(removal[0])))
+        return Replaced(event.commit_ts, event.committed_at_us, b"")
+
+    def _rule(self, row: EventOperationRow) -> Rule | None:
+        namespace = row.namespace
+        if namespace not in self._rules:
+            rules = self.rules(namespace) if self._given is None else self._given.get(namespace, [])
+            self._rules[namespace] = _longest_first(rules)
+        found = (rule for rule in self._rules[namespace] if rule.holds(row.agent_id, row.key))
+        return next(found, None)
+
+    def _find_cursors(self, namespace: str) -> dict[bytes, int]:
+        found: dict[bytes, int] = {}
+        for name, kind, value in self._marks(namespace, system_records.CURSORS):
+            cursor = system_records.mark_of(system_records.CURSORS, name, kind, value)
+            if isinstance(cursor, system_records.Cursor):
+                agents = [b""]
+                if cursor.agent_id:
+                    agent = agent_key(namespace, cursor.agent_id)
+                    # Who follows a fork reads its ancestors first.
+                    agents = [agent, *[a.agent for a in self._commits.agents.ancestry(agent)]]
+                for agent in agents:
+                    found[agent] = min(cursor.through, found.get(agent, cursor.through))
+        return found
+
+    def _marks(self, namespace: str, agent_id: str) -> Iterator[tuple[str, int, bytes]]:
+        """Yields name, kind and value of the marks of a namespace, as they are stored."""
+        agent = agent_key(namespace, agent_id)
+        start = agent + b"\x01"
+        while (found := self._rows.first(Table.LATEST, start)) is not None:
+            key, row = found
+            if not key.startswith(agent):
+                return
+            version, commit_ts, kind, _ = codec.decode_latest(row)
+            if kind != _TOMBSTONE:
+                record = self._rows.get(Table.RECORDS, record_key(key, commit_ts, version))
+                yield last_name(key, len(agent)), kind, codec.record_value(record or b"")
+            start = key + b"\x00"
+
+
+def _longest_first(rules: list[Rule]) -> list[Rule]:
+    """The rule for the longest beginning of an agent, then of a key, decides."""
+    return sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))

@@ -1,0 +1,180 @@
+"""Builds and parses the keys of stored rows; they sort as their parts do.
+
+A name is its UTF-8 bytes with each 0x00 written as 0x00 0xFF, ended by 0x00 0x01. So no encoded
+name is the beginning of another one, and keys sort as names do. Numbers have 8 bytes, big endian;
+where the newest comes first, they are subtracted from 2**64-1. codec.py defines the values.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from functools import lru_cache
+from struct import Struct
+
+from statehouse_server.core.errors import InvariantViolation
+
+_TERMINATOR = b"\x00\x01"
+_U64_MAX = 2**64 - 1
+_PLACE = Struct(">QQ")
+PLACE_BYTES = _PLACE.size
+"""Size of commit_ts and version, which end the key of a record."""
+
+
+class Table(IntEnum):
+    """The tables of a store. Their names are stored: never change one."""
+
+    META = 0
+    """name -> what codec.py says."""
+    EVENTS = 1
+    """commit_ts -> event row."""
+    RECORDS = 2
+    """namespace, agent, key, inverted commit_ts, inverted version -> record row."""
+    LATEST = 3
+    """namespace, agent, key -> the last version of the key.
+
+    Of the agent alone: the number of its events, and the last one's commit_ts and time."""
+    AGENT_EVENTS = 4
+    """namespace, agent, commit_ts -> the number of the event among those of the agent."""
+    TIMES = 5
+    """committed_at_us -> the last commit_ts of that moment."""
+    RECEIPTS = 6
+    """client id, highest sequence -> the client's receipts from one log entry."""
+    RECEIPT_GROUPS = 7
+    """log index -> the rows of receipts from this entry, and its time."""
+    SESSIONS = 8
+    """client id -> session."""
+    AGENTS = 9
+    """namespace, agent -> the commit_ts of its first write; for a fork also its parent.
+
+    After a removal also that, and the number from which versions go on."""
+    NAMESPACES = 10
+    """namespace -> the commit_ts of its first write."""
+    FORKS = 11
+    """namespace, agent, commit_ts -> the fork of this agent that the commit made."""
+    RUNS = 12
+    """namespace, run id, commit_ts -> nothing."""
+    CAUSES = 13
+    """commit_ts of a cause, commit_ts of its effect -> nothing."""
+    LIVE = 14
+    """namespace, agent, key -> nothing, for each key whose last version holds a value.
+
+    A fork has no row for a value that it inherited."""
+    EXPIRIES = 15
+    """due_us, namespace, agent, key -> the commit_ts of the write that is to end then."""
+    LEASES = 16
+    """namespace, agent, key of a lease -> the log index of its last renewal, and its ttl."""
+    LIVES = 17
+    """namespace, agent, commit_ts of its removal -> the life of the agent that it ended."""
+    ERASURES = 18
+    """namespace, agent -> how far the erasure of its values has come.
+
+    0xff, commit_ts -> the agent of an erasure that is completed."""
+    TRIMMED = 19
+    """namespace, or namespace and agent -> how far its history is trimmed.
+
+    namespace, agent, key -> the last version that was trimmed.
+    0xfe -> how far the history of everything is trimmed.
+    0xff -> how far the search for what no rule keeps has come."""
+    PINS = 20
+    """namespace, agent, commit_ts, a label or a fork -> the commit_ts that set this mark.
+
+    It needs the agent's state at that point, for as long as it is not changed."""
+
+
+META_FORMAT = b"format"
+META_CONFIGURATION = b"configuration"
+META_STATE = b"state"
+
+
+u64 = Struct(">Q").pack
+"""Encodes a number as an ascending key."""
+
+
+def number_of(row_key: bytes) -> int:
+    """Returns the number at the end of an ascending key."""
+    return int.from_bytes(row_key[-8:], "big")
+
+
+def escaped(name: str) -> bytes:
+    """Encodes a prefix: the keys of all names with this prefix start with it."""
+    return name.encode().replace(b"\x00", b"\x00\xff")
+
+
+def terminated(name: str) -> bytes:
+    """Encodes a whole name."""
+    return name.encode().replace(b"\x00", b"\x00\xff") + b"\x00\x01"
+
+
+def namespace_key(namespace: str) -> bytes:
+    """The key of a namespace; the keys of its agents start with it."""
+    return terminated(namespace)
+
+
+@lru_cache(maxsize=4096)
+def agent_key(namespace: str, agent_id: str) -> bytes:
+    """The key of an agent; the keys of its rows start with it."""
+    return terminated(namespace) + terminated(agent_id)
+
+
+def namespace_of(agent: bytes) -> bytes:
+    """Returns the namespace's key from an agent's."""
+    return agent[: agent.index(_TERMINATOR) + len(_TERMINATOR)]
+
+
+def agent_of(row_key: bytes) -> bytes:
+    """Returns the agent's key from that of one of its rows."""
+    end = row_key.index(_TERMINATOR, row_key.index(_TERMINATOR) + len(_TERMINATOR))
+    return row_key[: end + len(_TERMINATOR)]
+
+
+def run_key(namespace: str, run_id: str) -> bytes:
+    """The prefix of the keys of a run's commits."""
+    return terminated(namespace) + terminated(run_id)
+
+
+def latest_key(namespace: str, agent_id: str, key: str) -> bytes:
+    """The key of a latest row; the keys of the records start with it."""
+    return agent_key(namespace, agent_id) + terminated(key)
+
+
+def record_key(latest: bytes, commit_ts: int, version: int = _U64_MAX) -> bytes:
+    """The key of a record; without `version`, the place before all of that commit."""
+    return latest + _PLACE.pack(_U64_MAX - commit_ts, _U64_MAX - version)
+
+
+def record_suffix(commit_ts: int, version: int) -> bytes:
+    """What `record_key` adds, for callers that build many keys."""
+    return _PLACE.pack(_U64_MAX - commit_ts, _U64_MAX - version)
+
+
+def record_place(row_key: bytes) -> tuple[int, int]:
+    """Returns commit_ts and version from a record's key."""
+    commit_ts, version = _PLACE.unpack(row_key[-PLACE_BYTES:])
+    return _U64_MAX - commit_ts, _U64_MAX - version
+
+
+def receipts_key(client_id: bytes, highest: int) -> bytes:
+    """The key of a row of receipts; `highest` is the highest sequence in it."""
+    return client_id + highest.to_bytes(8, "big")
+
+
+def last_name(row_key: bytes, prefix_bytes: int) -> str:
+    """Decodes the last name of a key; the names before it take `prefix_bytes`."""
+    name = row_key[prefix_bytes:-2]
+    if b"\x00" in name:
+        name = name.replace(b"\x00\xff", b"\x00")
+    return name.decode()
+
+
+def names(row_key: bytes) -> tuple[str, ...]:
+    """Decodes a key that consists of names only."""
+    found = []
+    start = 0
+    while start < len(row_key):
+        end = row_key.find(_TERMINATOR, start)
+        # An escaped 0x00 is followed by 0xFF, so the first 0x00 0x01 ends the name.
+        if end < 0:
+            raise InvariantViolation(f"the stored key {row_key.hex()} ends inside a name")
+        found.append(row_key[start:end].replace(b"\x00\xff", b"\x00").decode())
+        start = end + 2
+    return tuple(found)

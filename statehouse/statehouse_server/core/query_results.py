@@ -1,0 +1,174 @@
+"""Defines what reads return besides records and events."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from statehouse_server.core.model import Event, Metadata, ReadRow, Record
+
+
+class AgentRow(Struct, frozen=True, gc=False):
+    """One agent of a namespace, and the commit that first wrote to it."""
+
+    agent_id: str
+    first_commit_ts: int
+
+
+class ActiveAgent(Struct, frozen=True, gc=False):
+    """An agent with its last event, or a folder: what several agents begin with."""
+
+    agent_id: str
+    last: Event
+    """With its operations on this agent or folder, and without values."""
+    agents: int = 0
+    """In the folder, as far as they were counted; 0: it is an agent, and the rest is about it."""
+    is_live: bool = True
+    """Whether any of its keys holds a value."""
+    events: int = 0
+    first_commit_ts: int = 0
+    parent_id: str = ""
+
+
+class ActiveRun(Struct, frozen=True, gc=False):
+    """A run, from its first commit to its last one."""
+
+    run_id: str
+    first: Event
+    last: Event
+    agents: tuple[str, ...]
+    """The first few that it wrote to."""
+
+
+class NextPage(Struct, frozen=True, gc=False):
+    """Ends a list that is not complete: the rest was active before this commit_ts."""
+
+    before: int
+
+
+class LabelRow(Struct, frozen=True, gc=False):
+    """One label of an agent, and the commit that set it."""
+
+    name: str
+    commit_ts: int
+    """The point it names."""
+    version: int
+    set_at: int
+    set_at_us: int
+
+
+class CursorRow(Struct, frozen=True, gc=False):
+    """The position of a named reader; a deleted one has only its version."""
+
+    name: str
+    through: int
+    agent_id: str
+    prefix: str
+    version: int
+    set_at: int
+    exists: bool
+
+
+class ForkRow(Struct, frozen=True, gc=False):
+    """Where a forked agent comes from."""
+
+    agent_id: str
+    parent_id: str
+    commit_ts: int
+    """The parent's state it began with."""
+    forked_at: int
+    """The commit that made it."""
+
+
+class VersionRow(Struct, frozen=True, gc=False):
+    """One version of a key with the commit that made it."""
+
+    record: Record
+    agent_id: str
+    """The agent written to: early versions of a fork are an ancestor's."""
+    txn_id: str
+    metadata: Metadata
+
+
+class FieldBlame(Struct, frozen=True, gc=False):
+    """A top-level field of a JSON object, and the version that set its value."""
+
+    field: str
+    version: int
+    commit_ts: int
+    committed_at_us: int
+    agent_id: str
+    txn_id: str
+    metadata: Metadata
+
+
+class KeyBlame(Struct, frozen=True, gc=False):
+    """The version that set a key, and the one that set each field, in the value's order."""
+
+    last: VersionRow
+    fields: tuple[FieldBlame, ...]
+
+
+class HeldLease(Struct, frozen=True, gc=False):
+    """Who holds a lease, since which commit."""
+
+    agent_id: str
+    name: str
+    """Empty: the agent itself."""
+    holder: str
+    ttl_us: int
+    commit_ts: int
+    committed_at_us: int
+
+
+class ExplainedCommit(Struct, frozen=True, gc=False):
+    """One commit that led to a value; distance 0 is the commit that set it."""
+
+    event: Event
+    """All its operations; only marks, the explained key and what led to it have their values."""
+    reads: tuple[ReadRow, ...]
+    distance: int
+
+
+class DiffRow(Struct, frozen=True, gc=False):
+    """A key that differs, with its record on each side; None: it does not exist there."""
+
+    key: str
+    a: Record | None
+    b: Record | None
+
+
+class ErasureRow(Struct, frozen=True, gc=False):
+    """The values that one agent holds under the keys of an erasure."""
+
+    agent_id: str
+    relation: str
+    """One of "self", "newer", "ancestor", "fork" or "merge"; see history.proto."""
+    key_count: int
+    version_count: int
+    keys: tuple[str, ...]
+    """The first few."""
+    removed: bool
+    reused: bool = False
+    """Of a fork: its name also had a generation that does not descend from the erased agent."""
+    found: bool = False
+    """Of "self": the agent ever wrote or inherited such a key."""
+    incomplete: bool = False
+    """Of "self": there may be copies that have no row."""
+
+
+class VerifyRow(Struct, frozen=True, gc=False):
+    """Progress or result of a check of the record."""
+
+    events: int
+    """The number of events checked."""
+    through: int
+    """The last commit_ts that passed."""
+    chain_hash: bytes
+    """Of that event."""
+    bad_commit_ts: int = 0
+    """The first commit_ts that failed; 0: none so far."""
+    fault: str = ""
+    finished: bool = False
+    """Whether this is the last row: all was checked, or a fault was found."""
+    trimmed: int = 0
+    """The events that are no longer kept; the chain passes over them."""

@@ -1,0 +1,178 @@
+"""Completes erasures, and removes the erased values from every file of this node.
+
+The leader proposes the steps of an erasure until all are done. Then each node compacts the key
+ranges that held the values, drops its snapshots and the copies for backups, and truncates its
+journal, even if a follower must then fetch the whole state. It confirms the erasure
+(`erased_through`) only once it has seen each of the old files disappear. Until then a restart
+repeats all of this.
+
+A long read can keep old files on the disk. That delays confirmations and nothing else: the steps
+run in a task of their own, and later erasures are compacted meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from statehouse_server.core.errors import Failure
+from statehouse_server.core.model import Submission
+from statehouse_server.logs import Log
+from statehouse_server.node.checkpoint import list_copies, remove_copies
+from statehouse_server.node.waiting import call_in_thread
+from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from statehouse_cluster.consensus import Consensus
+    from statehouse_cluster.settings import ClusterSettings
+
+    from statehouse_server.node.node import Node
+    from statehouse_server.storage.state_store import StateStore
+
+_log = Log("erasure")
+
+_NOTHING: Final = Submission(0, 0, b"")
+"""A command without effect; its log entry does a step."""
+_PAUSE_S: Final = 0.2
+_RETRY_S: Final = 2.0
+_WARN_S: Final = 30.0
+"""How often a node logs why it cannot confirm an erasure."""
+
+
+class _Unconfirmed(NamedTuple):
+    """Erasures whose ranges are compacted, and what may still hold their values."""
+
+    commit_ts: int
+    """Of the last one."""
+    log_index: int
+    database: Path
+    files: set[Path]
+    copies: set[Path]
+    since_s: float
+
+
+class Erasing:
+    """Watches for erasures while `propose_steps` and `clear_disk` run."""
+
+    def __init__(
+        self,
+        node: Node,
+        settings: ClusterSettings,
+        store: StateStore,
+        consensus: Consensus,
+    ) -> None:
+        self._node = node
+        self._settings = settings
+        self._store = store
+        self._consensus = consensus
+        self._unconfirmed: deque[_Unconfirmed] = deque()
+        """In commit order, all of the same database."""
+        self._forgotten_index = -1
+        """The journal is to be truncated through this entry."""
+        self._warn_at_s = 0.0
+
+    async def propose_steps(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            if not self._must_step():
+                # To be woken by each commit would cost every node a change of thread for it.
+                await asyncio.sleep(_PAUSE_S)
+                continue
+            try:
+                await self._node.commit(_NOTHING)
+            except Failure:
+                await asyncio.sleep(_PAUSE_S)
+
+    def _must_step(self) -> bool:
+        # The journal can only start after an entry once a later one is applied.
+        is_in_journal = self._consensus.status().log_first_index <= self._forgotten_index
+        return (self._store.head.erasures > 0 or is_in_journal) and self._node.leads()
+
+    async def clear_disk(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            pause_s = _PAUSE_S
+            if self._unconfirmed or self._store.head.erased[0] > self._store.erased_through:
+                try:
+                    await call_in_thread(self._advance, "erasure")
+                except (CompactionError, OSError) as error:
+                    self._warn(reason=error)
+                    pause_s = _RETRY_S
+            await asyncio.sleep(pause_s)
+
+    def _advance(self) -> None:
+        """Does what is possible now. Blocks."""
+        if self._unconfirmed and self._unconfirmed[0].database != self._store.database_path:
+            # A snapshot has replaced the database, and may have brought the values back.
+            self._unconfirmed.clear()
+        try:
+            self._compact()
+        finally:
+            while self._unconfirmed and self._confirm(self._unconfirmed[0]):
+                self._unconfirmed.popleft()
+
+    def _compact(self) -> None:
+        """Compacts the ranges of the erasures that have completed since the last call."""
+        # In this order: if a snapshot arrives in between, `mark_erased` rejects the old path.
+        database = self._store.database_path
+        after = self._unconfirmed[-1].commit_ts if self._unconfirmed else self._store.erased_through
+        head = self._store.head
+        commit_ts, index = head.erased
+        # Erasures complete in the order of their agents, so an earlier one may still be running.
+        if head.erasures or commit_ts <= after:
+            return
+        try:
+            files = self._store.compact_erased(after)
+        except NotEnoughSpaceError:
+            # They have to go anyway, and may take the space that is missing.
+            if index > self._forgotten_index:
+                self._drop_copies_and_journal(index)
+            raise
+        copies = self._drop_copies_and_journal(index)
+        self._unconfirmed.append(
+            _Unconfirmed(commit_ts, index, database, files, copies, time.monotonic())
+        )
+        _log.info("Erased values are being cleared from this disk", commit_ts=commit_ts)
+
+    def _drop_copies_and_journal(self, index: int) -> set[Path]:
+        """Starts to remove them; returns the copies of the database that exist now."""
+        copies = list_copies(self._settings)
+        remove_copies(self._settings, copies)
+        while True:
+            # The raft thread may be busy with its disk.
+            with contextlib.suppress(TimeoutError):
+                self._consensus.forget_log(index)
+                break
+        self._forgotten_index = index
+        return copies
+
+    def _confirm(self, erasure: _Unconfirmed) -> bool:
+        """Records that the values are in no file, if that is so; returns whether it is."""
+        if holders := self._holders(erasure):
+            if time.monotonic() >= erasure.since_s + _WARN_S:
+                self._warn(commit_ts=erasure.commit_ts, files=", ".join(holders[:8]))
+            return False
+        if not self._store.mark_erased(erasure.commit_ts, erasure.database):
+            return False
+        _log.info("Erased values are gone from this disk", through=erasure.commit_ts)
+        return True
+
+    def _holders(self, erasure: _Unconfirmed) -> list[str]:
+        """Names what may still hold the values, after another attempt to remove it."""
+        remove_copies(self._settings, erasure.copies)
+        paths = erasure.copies & list_copies(self._settings)
+        paths |= self._store.still_on_disk(erasure.files)
+        holders = sorted(map(str, paths))
+        if self._consensus.status().log_first_index <= erasure.log_index:
+            holders.append("the journal")
+        return holders
+
+    def _warn(self, **fields: object) -> None:
+        if time.monotonic() >= self._warn_at_s:
+            self._warn_at_s = time.monotonic() + _WARN_S
+            _log.warning("Erased values are still on this disk", **fields)

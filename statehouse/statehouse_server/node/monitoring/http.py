@@ -1,0 +1,161 @@
+"""Answers the HTTP requests of probes and Prometheus; hostile clients cost the node little.
+
+One request a connection, 8 KiB at most, 5 s at most. When too many connections are open, the oldest
+gives way: a probe is answered within milliseconds, so only stuck clients stay that long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+from collections.abc import Callable, Collection, Mapping
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+from statehouse_server.logs import Log
+
+CONNECTIONS_MAX: Final = 32
+REQUEST_BYTES_MAX: Final = 8 * 1024
+REQUEST_TIME_S_MAX: Final = 5.0
+
+_AUTHORIZATION: Final = re.compile(rb"\r\nauthorization:[ \t]*([^\r\n]*)", re.IGNORECASE)
+_REQUEST_LINE: Final = re.compile(rb"([A-Z]+) (/[^ ?]*)(?:\?[^ ]*)? HTTP/1\.[01]\r\n")
+
+_log = Log("http")
+
+
+class Page(NamedTuple):
+    """A response's status and text."""
+
+    status: HTTPStatus
+    text: str
+
+
+Pages = Mapping[str, Callable[[], Page]]
+"""What answers each path; it runs on the event loop and must not block."""
+
+
+Admits = Callable[[str, bytes], bool]
+"""Whether a client may see what is not for everybody.
+
+It gets the header `authorization`, and the client's certificate in PEM, which is verified; each may
+be empty.
+"""
+
+
+class HttpServer:
+    """An HTTP port with a few pages; `bind` makes it, `start` opens it."""
+
+    def __init__(
+        self, encryption: Callable[[], ssl.SSLContext] | None = None, admits: Admits | None = None
+    ) -> None:
+        """encryption: returns the context that counts now; None: whoever asks is answered plainly.
+
+        admits: says who sees the pages that are not open; None: everybody.
+        """
+        self._encryption = encryption
+        self._admits = admits
+        self._open: Collection[str] = ()
+        self._pages: Pages = {}
+        self._writers: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
+        """Of the open connections with their deadlines, the oldest first."""
+
+    async def bind(self, host: str, port: int) -> int:
+        """Takes the port, a free one for 0, and returns it; raises OSError."""
+        self._server = await asyncio.start_server(
+            self._serve,
+            host,
+            port,
+            limit=REQUEST_BYTES_MAX,
+            backlog=CONNECTIONS_MAX,
+            start_serving=False,
+        )
+        bound: int = self._server.sockets[0].getsockname()[1]
+        return bound
+
+    async def start(self, pages: Pages, open_to_all: Collection[str] = ()) -> None:
+        """Accepts connections from now on.
+
+        open_to_all: the paths that everybody may see.
+        """
+        self._pages, self._open = pages, open_to_all
+        await self._server.start_serving()
+
+    def stop(self) -> None:
+        """Closes the port and every connection."""
+        self._server.close()
+        while self._writers:
+            self._end_oldest()
+
+    def _end_oldest(self) -> None:
+        """Ends a connection as if its time were over; in a handshake, `abort` would fail."""
+        deadline = self._writers.pop(next(iter(self._writers)))
+        if not deadline.expired():
+            deadline.reschedule(0)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._writers) >= CONNECTIONS_MAX:
+            self._end_oldest()
+        try:
+            async with asyncio.timeout(REQUEST_TIME_S_MAX) as deadline:
+                self._writers[writer] = deadline
+                if self._encryption is not None:
+                    # Only here: who is slow to shake hands must count as a connection, too.
+                    await writer.start_tls(self._encryption())
+                request = await reader.readuntil(b"\r\n\r\n")
+                # Else `drain` returns before the client has taken the response.
+                writer.transport.set_write_buffer_limits(high=0)
+                writer.write(self._response(request, writer))
+                await writer.drain()
+        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, OSError):
+            writer.transport.abort()  # TimeoutError is an OSError
+        finally:
+            self._writers.pop(writer, None)
+            writer.close()
+
+    def _is_admitted(self, request: bytes, writer: asyncio.StreamWriter) -> bool:
+        if self._admits is None:
+            return True
+        header = _AUTHORIZATION.search(request)
+        connection = writer.get_extra_info("ssl_object")
+        encoded = connection.getpeercert(binary_form=True) if connection else None
+        certificate = ssl.DER_cert_to_PEM_cert(encoded).encode() if encoded else b""
+        return self._admits(header[1].decode("latin-1") if header else "", certificate)
+
+    def _response(self, request: bytes, writer: asyncio.StreamWriter) -> bytes:
+        match = _REQUEST_LINE.match(request)
+        if match is None:
+            return _encoded(Page(HTTPStatus.BAD_REQUEST, "this is no HTTP/1.1 request\n"))
+        method, path = match[1], match[2].decode("latin-1")
+        if method not in (b"GET", b"HEAD"):
+            page = Page(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered\n")
+        elif path not in self._pages:
+            page = Page(HTTPStatus.NOT_FOUND, f"there is only {', '.join(self._pages)}\n")
+        elif path not in self._open and not self._is_admitted(request, writer):
+            page = Page(HTTPStatus.UNAUTHORIZED, "show a token, or a certificate, that counts\n")
+        else:
+            page = self._page(path)
+        return _encoded(page, has_body=method != b"HEAD")
+
+    def _page(self, path: str) -> Page:
+        try:
+            return self._pages[path]()
+        except Exception as error:
+            _log.error("A page failed", cause=error, path=path)
+            return Page(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of this node has the cause\n")
+
+
+def _encoded(page: Page, *, has_body: bool = True) -> bytes:
+    body = page.text.encode()
+    lines = (
+        f"HTTP/1.1 {page.status.value} {page.status.phrase}",
+        "Content-Type: text/plain; version=0.0.4; charset=utf-8",
+        f"Content-Length: {len(body)}",
+        "Allow: GET, HEAD",
+        "Cache-Control: no-store",
+        *(["WWW-Authenticate: Bearer"] if page.status is HTTPStatus.UNAUTHORIZED else []),
+        "Connection: close",
+        "\r\n",
+    )
+    return "\r\n".join(lines).encode() + (body if has_body else b"")

@@ -1,0 +1,106 @@
+"""Answers /livez, /readyz and /metrics for one node, from what it knows already."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from statehouse_server import status
+from statehouse_server.logs import Log
+from statehouse_server.node.monitoring import usage
+from statehouse_server.node.monitoring.http import Page
+from statehouse_server.node.monitoring.metrics import Facts, exposition
+from statehouse_server.node.waiting import call_in_thread
+from statehouse_server.supervisor import supervise
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from statehouse_server.node.disk import NodeFiles
+    from statehouse_server.node.monitoring.http import HttpServer
+    from statehouse_server.node.monitoring.usage import DiskUsage
+    from statehouse_server.node.node import Node
+
+DISK_INTERVAL_S: Final = 10.0
+
+_log = Log("monitor")
+
+
+class Monitor:
+    """The pages of one node. No page waits for a disk, the raft thread or another node.
+
+    build: the release's version and commit.
+    now_us: microseconds since 1970 UTC.
+    """
+
+    def __init__(
+        self,
+        http: HttpServer,
+        node: Node,
+        files: NodeFiles,
+        *,
+        disk_reserve_bytes: int,
+        build: tuple[str, str],
+        now_us: Callable[[], int],
+    ) -> None:
+        self._http = http
+        self._node = node
+        self._files = files
+        self._disk_reserve_bytes = disk_reserve_bytes
+        self._build = build
+        self._start_time_s = now_us() / 1_000_000
+        self._disk: DiskUsage | None = None
+
+    async def start(self) -> None:
+        """Opens the port."""
+        await self._http.start(
+            {"/livez": _livez, "/readyz": self._readyz, "/metrics": self._metrics},
+            # Probes have no secrets.
+            open_to_all=("/livez", "/readyz"),
+        )
+        self._measuring = asyncio.create_task(supervise("disk usage", self._measure))
+
+    def stop(self) -> None:
+        """Closes the port."""
+        self._measuring.cancel()
+        self._http.stop()
+
+    async def _measure(self) -> None:
+        """Measures the disk again and again; one that hangs delays only this."""
+        while True:
+            try:
+                self._disk = await call_in_thread(
+                    lambda: usage.disk_usage(self._files.directory), "disk-usage"
+                )
+            except OSError as error:
+                self._disk = None
+                _log.warning("The disk's usage is unknown", error=error)
+            await asyncio.sleep(DISK_INTERVAL_S)
+
+    def _readyz(self) -> Page:
+        phase, is_leader_known = self._node.status().phase, self._node.leader() is not None
+        if status.can_answer(phase, leader_known=is_leader_known):
+            return Page(HTTPStatus.OK, "ready\n")
+        cause = phase.value if is_leader_known else f"{phase.value}, no leader is known"
+        return Page(HTTPStatus.SERVICE_UNAVAILABLE, f"not ready: {cause}\n")
+
+    def _metrics(self) -> Page:
+        version, git_sha = self._build
+        facts = Facts(
+            status=self._node.status(),
+            counts=self._node.counts,
+            commits_in_flight=self._node.under_way.count,
+            journal_syncs=self._files.journal_syncs,
+            disk_reserve_bytes=self._disk_reserve_bytes,
+            version=version,
+            git_sha=git_sha,
+            process=usage.process_usage(self._start_time_s),
+            disk=self._disk,
+        )
+        return Page(HTTPStatus.OK, exposition(facts))
+
+
+def _livez() -> Page:
+    """A node that has failed ends by itself: one that answers must not be killed."""
+    return Page(HTTPStatus.OK, "alive\n")

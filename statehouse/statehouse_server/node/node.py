@@ -1,0 +1,415 @@
+"""Runs one node: connects its state store, its consensus and the calls of its services.
+
+Calls arrive on the event loop. The node refuses those it cannot answer (phase, leadership, disk
+space, queue), passes the others to consensus, and completes them when consensus delivers outcomes.
+It knows neither gRPC nor how state is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING
+
+from statehouse_cluster.interfaces import NotLeader
+
+from statehouse_server import status as lifecycle
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.logs import Log
+from statehouse_server.node import translation
+from statehouse_server.node.checkpoint import copy_state
+from statehouse_server.node.disk import is_urgent, shortage_of
+from statehouse_server.node.erasure import Erasing
+from statehouse_server.node.expiry import Endings
+from statehouse_server.node.monitoring.counters import Counts
+from statehouse_server.node.monitoring.faults import FaultLog
+from statehouse_server.node.reclaiming import Reclaiming
+from statehouse_server.node.retention import Retention
+from statehouse_server.node.waiting import (
+    BarrierBatch,
+    Barriers,
+    CommitsUnderWay,
+    CommitTicket,
+    Notifier,
+    NotifyingMachine,
+    call_in_thread,
+    start_work,
+)
+from statehouse_server.status import Event, Phase
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+    from typing import Any
+
+    from statehouse_cluster.consensus import Consensus
+    from statehouse_cluster.interfaces import AddProgress, Outcome, Status
+    from statehouse_cluster.settings import ClusterSettings
+
+    from statehouse_server.core.errors import LeaderHint
+    from statehouse_server.core.model import Committed, Submission
+    from statehouse_server.node.waiting import CommitCallback
+    from statehouse_server.status import AddStep, CopyPart, MemberFacts, NodeStatus
+    from statehouse_server.storage.state_store import StateStore
+    from statehouse_server.storage.views import StateView
+
+_log = Log("node")
+_consensus_log = Log("consensus")
+
+_NEW_LEADER_WAIT_S = 5.0
+_DRAIN_WAIT_S = 3.0
+
+
+class Node:
+    """One node, from `start` to `hand_over`; created and used on one event loop.
+
+    consensus: creates the consensus, with the parameters of `statehouse_cluster`'s `Consensus`.
+    on_fatal: called on any thread with the error after which this process must end.
+    """
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        store: StateStore,
+        *,
+        consensus: Callable[..., Consensus],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        self._settings = settings
+        self._store = store
+        self._shifting: asyncio.Task[LeaderHint] | None = None
+        """Hands the lead to a member with room on its disk."""
+        self._on_fatal = on_fatal
+        self._loop = asyncio.get_running_loop()
+        self.phase = Phase.STARTING
+        self._logged_leader: str | None = None
+        self.counts = counts = Counts()
+        self.under_way = CommitsUnderWay(counts)
+        self._notifier = Notifier(self._loop)
+        self._consensus = consensus(
+            settings,
+            NotifyingMachine(store, self._notifier, counts.apply_durations),
+            deliver=self._deliver,
+            on_status=self._on_status,
+            on_fatal=self.fail,
+            report=_consensus_log.info,
+        )
+        self._erasing = Erasing(self, settings, store, self._consensus)
+        self._faults = FaultLog(settings, self._consensus.clocks_ahead_s)
+        self._barriers = Barriers(self._loop, self._consensus.barrier, counts.barrier_durations)
+        self._endings = Endings(self, store, self._consensus)
+        self._retention = Retention(self, store, self._endings)
+        self._work: list[asyncio.Task[None]] = []
+        self.wait_for_lease = self._endings.wait_for_end
+        self.access, self.applied = store.access, store.view
+        self.leader_silent_s = self._consensus.leader_silent_s
+        # A failed read says as much about the disk as a failed write.
+        store.on_failure(self.fail)
+
+    # -- Lifecycle
+
+    def start(self) -> None:
+        """Starts the raft thread; `status` shows the node's progress."""
+        self._enter(Event.JOINS if self._settings.join else Event.FORMS)
+        self._consensus.start()
+        jobs = (
+            self._erasing.propose_steps(),
+            self._erasing.clear_disk(),
+            self._retention.run(),
+            Reclaiming(self._settings, self._store).run(),
+        )
+        self._work = [start_work(job, self.fail) for job in jobs]
+
+    async def drain(self) -> None:
+        """Refuses new calls and waits up to 3 s for commits under way."""
+        self._enter(Event.STOP)
+        for task in self._work:
+            task.cancel()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_DRAIN_WAIT_S):
+                await self.under_way.wait_for_earlier()
+
+    async def hand_over(self, timeout_s: float) -> None:
+        """Gives up leadership and ends the raft thread; call `drain` first.
+
+        The store stays open for reads until its owner closes it.
+        """
+        await call_in_thread(
+            lambda: self._consensus.stop(hand_over=True, timeout_s=timeout_s), "node-stop"
+        )
+
+    def fail(self, error: BaseException) -> None:
+        """Stops this node for good: `error` says why its data cannot be trusted."""
+        self.phase = lifecycle.next_phase(self.phase, Event.FAULT)
+        self._on_fatal(error)
+
+    def _on_status(self, status: Status) -> None:
+        # Runs on the raft thread, perhaps after the loop has closed.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._follow_status, status)
+
+    def _follow_status(self, status: Status) -> None:
+        self._enter(translation.event_of(status, joins=self._settings.join))
+        leader = None if status.leader is None else status.leader.name
+        if leader != self._logged_leader:
+            self._logged_leader = leader
+            self.counts.leader_changes += leader is not None
+            _log.info("Leader changed", leader=leader or "none", term=status.term)
+        self._faults.note(status)
+        self._endings.follow(leads=self.leads())
+        self._notifier.notify()
+
+    def _enter(self, event: Event) -> None:
+        before, self.phase = self.phase, lifecycle.next_phase(self.phase, event)
+        if self.phase is not before:
+            _log.info("Phase changed", was=before.value, now=self.phase.value)
+            self._endings.follow(leads=self.leads())
+            self._notifier.notify()
+
+    # -- Commits
+
+    async def commit(self, submission: Submission) -> Committed:
+        future: asyncio.Future[Committed] = self._loop.create_future()
+
+        def complete(outcome: Committed | Exception) -> None:
+            if future.done():
+                return
+            if isinstance(outcome, Exception):
+                future.set_exception(outcome)
+            else:
+                future.set_result(outcome)
+
+        self.submit([(submission, complete)])
+        del submission  # What was proposed is a copy.
+        return await future
+
+    def submit(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
+        try:
+            self._require_writable(commits)
+        except Failure as failure:
+            if len(commits) > 1:
+                # While a disk is full, some may pass without the others.
+                for one in commits:
+                    self.submit([one])
+                return
+            self.counts.refuse_commit(failure)
+            commits[0][1](failure)
+            return
+        encode, add, now_s = codec.encode_submission, self.under_way.add, self._loop.time()
+        proposals = []
+        for submission, callback in commits:
+            command = encode(submission)
+            ticket = add(callback, len(command), now_s, is_step=not submission.transaction)
+            if ticket is None:
+                callback(self.under_way.overload())
+            else:
+                proposals.append((command, ticket))
+        if proposals:
+            self._consensus.propose_all(proposals)
+
+    def require_level(self, level: int) -> None:
+        self.require_leading()
+        status = self._consensus.status()
+        if level > status.level:
+            raise translation.upgrade_needed(status, level)
+
+    def is_committing(self) -> bool:
+        return self.under_way.is_busy()
+
+    def _deliver(self, outcomes: list[Outcome]) -> None:
+        # Runs on the raft thread: all outcomes of a round cross to the loop together.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._complete, outcomes)
+
+    def _complete(self, outcomes: list[Outcome]) -> None:
+        ended = []
+        for outcome in outcomes:
+            ticket = outcome.ticket
+            if isinstance(ticket, BarrierBatch):
+                ticket.complete(outcome)
+            elif isinstance(ticket, CommitTicket):
+                ended.append((ticket, self._commit_outcome(outcome)))
+        self.under_way.end(ended)
+
+    def _commit_outcome(self, outcome: Outcome) -> Committed | Exception:
+        if outcome.error is not None:
+            return self._refusal(outcome.error)
+        return translation.answer_of(outcome.result)
+
+    # -- Reads
+
+    async def view(self, *, stale: bool, through_us: int = 0) -> StateView:
+        if stale:
+            self._require_serving()
+            return self._store.view()
+        if through_us >= self._store.head.committed_at_us > 0:
+            # Commits under way got their times before now, and are not applied yet.
+            await self.under_way.wait_for_earlier()
+        await self._confirm_leadership()
+        return self._store.view()
+
+    async def _confirm_leadership(self) -> None:
+        """Returns once a majority has confirmed, after this call, that this node leads."""
+        self.require_leading()
+        try:
+            await self._barriers.wait()
+        except Exception as error:
+            raise self._refusal(error) from None
+
+    async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
+        def is_applied() -> bool:
+            self._require_serving() if stale else self.require_leading()
+            return self._store.head.commit_ts > commit_ts
+
+        await self._notifier.wait_until(is_applied)
+
+    # -- Status
+
+    def leads(self) -> bool:
+        return self.phase is Phase.SERVING and self._consensus.status().ready
+
+    def is_short_of_space(self) -> bool:
+        """Whether a member has less free disk space than its reserve; only a leader knows."""
+        return not all(member.has_room for member in self._consensus.status().members)
+
+    def leader(self) -> LeaderHint | None:
+        status = self._consensus.status()
+        if status.leader is not None and status.leader.name == status.name and not status.ready:
+            return None  # elected, but not able to answer yet
+        return translation.hint_of(status.leader, status.term)
+
+    def status(self) -> NodeStatus:
+        status, fault = self._consensus.status(), self._endings.fault()
+        certificates = self._settings.certificates
+        return translation.node_status(status, self.phase, self._store, fault, certificates)
+
+    def copy_state(self, known: Collection[bytes]) -> AsyncGenerator[CopyPart, None]:
+        self._require_serving()
+        return copy_state(self._store, self._settings, known)
+
+    # -- Members
+
+    async def add_member(self, peer_address: str) -> AsyncGenerator[AddStep, None]:
+        self.require_leading()
+        steps: asyncio.Queue[AddProgress | None] = asyncio.Queue()
+
+        def report(step: AddProgress | None) -> None:
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(steps.put_nowait, step)
+
+        def add() -> None:
+            try:
+                self._consensus.add_member(peer_address, report)
+            finally:
+                report(None)
+
+        _log.info("Member is being added", peer_address=peer_address)
+        change = asyncio.ensure_future(self._change(add))
+        try:
+            while (step := await steps.get()) is not None:
+                yield translation.add_step(step)
+            await change
+        finally:
+            # The change goes on without its caller, who may never see its error.
+            change.add_done_callback(_log_failed_addition)
+
+    async def remove_member(self, name: str) -> tuple[MemberFacts, ...]:
+        self.require_leading()
+        if name == self._settings.name:
+            await self.transfer("")
+            raise self._not_leading(
+                f"{name} led and handed leadership over; ask the new leader to remove it"
+            )
+        _log.info("Member is being removed", member=name)
+        await self._change(lambda: self._consensus.remove_member(name))
+        members = self._consensus.status().members
+        return tuple([translation.member_facts(m) for m in members if m.member.name != name])
+
+    async def transfer(self, name: str) -> LeaderHint:
+        if name == self._settings.name:
+            # The caller knew an older leader: this node has what it asks for, or must refuse.
+            return await self._confirm_own_lead()
+        self.require_leading()
+        target = await self._change(lambda: self._consensus.transfer(name or None))
+        _log.info("Leadership was handed over", to=target.name)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_NEW_LEADER_WAIT_S):
+                await self._notifier.wait_until(lambda: self._other_leader() is not None)
+        leader = self._other_leader()
+        if leader is None:
+            raise Failure(
+                Reason.OUTCOME_UNKNOWN,
+                f"leadership was offered to {target.name}, but no new leader is known yet; "
+                "look at the status",
+            )
+        if name and leader.name != name:
+            raise Failure(
+                Reason.MEMBERSHIP_REFUSED,
+                f"{name} was asked to lead, but {leader.name} was elected; to try again, ask "
+                f"{leader.name}",
+            )
+        return leader
+
+    async def _confirm_own_lead(self) -> LeaderHint:
+        await self._confirm_leadership()
+        leader = self.leader()
+        if leader is None or leader.name != self._settings.name:
+            raise self._not_leading(f"{self._settings.name} has just lost the lead")
+        return leader
+
+    def _other_leader(self) -> LeaderHint | None:
+        leader = self.leader()
+        return None if leader is None or leader.name == self._settings.name else leader
+
+    async def _change(self, call: Callable[[], Any]) -> Any:
+        try:
+            return await call_in_thread(call, "membership")
+        except Exception as error:
+            raise self._refusal(error) from None
+
+    # -- Refusals
+
+    def _require_serving(self) -> None:
+        if self.phase is not Phase.SERVING:
+            raise translation.phase_refusal(self.phase, self._settings.name)
+
+    def require_leading(self) -> None:
+        self._require_serving()
+        if not self._consensus.status().ready:
+            raise self._not_leading(f"{self._settings.name} does not lead")
+
+    def _require_writable(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
+        self.require_leading()
+        shortage = shortage_of(self._consensus.status())
+        if shortage and not all(is_urgent(one, self._settings) for one, _ in commits):
+            if shortage.successor and (self._shifting is None or self._shifting.done()):
+                _log.warning("No room on this disk: handing the lead over", to=shortage.successor)
+                # The next write tries again after a failure.
+                self._shifting = start_work(
+                    self.transfer(shortage.successor),
+                    lambda error: _log.warning("The leadership transfer failed", error=error),
+                )
+            raise shortage.refusal()
+
+    def _refusal(self, error: Exception) -> Exception:
+        """The failure to report for an error of consensus; unexpected errors pass unchanged."""
+        if not isinstance(error, NotLeader):
+            return translation.failure_of(error) or error
+        if self.phase is not Phase.SERVING:
+            return translation.phase_refusal(self.phase, self._settings.name)
+        return self._not_leading(f"{self._settings.name} does not lead")
+
+    def _not_leading(self, cause: str) -> Failure:
+        leader = self.leader()
+        if leader is None or leader.name == self._settings.name:
+            return Failure(Reason.NO_LEADER, f"{cause} and knows no leader: are most nodes up?")
+        return Failure(
+            Reason.NOT_LEADER,
+            f"{cause}; ask {leader.name} at {leader.address or 'an unknown address'}",
+            leader=leader,
+        )
+
+
+def _log_failed_addition(change: asyncio.Future[Any]) -> None:
+    if not change.cancelled() and (error := change.exception()) is not None:
+        _log.warning("Adding a member failed", error=error)

@@ -1,0 +1,115 @@
+"""Returns the disk space of trimmed history to the file system, on every node.
+
+Trimming only writes deletes. RocksDB drops the old rows when later writes cause a compaction, and a
+node that is short of space takes no writes. So the node compacts by itself: when a good part of
+its database was trimmed, and at once when free space is below the reserve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from typing import TYPE_CHECKING, Final
+
+from statehouse_server.logs import Log
+from statehouse_server.node.checkpoint import list_copies, remove_copies_that_use_space
+from statehouse_server.node.waiting import call_in_thread
+from statehouse_server.storage.compaction import CompactionError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from statehouse_cluster.settings import ClusterSettings
+
+    from statehouse_server.storage.state_store import StateStore
+
+_log = Log("retention")
+
+_MIB: Final = 1024 * 1024
+_LOOK_S: Final = 1.0
+_WARN_S: Final = 60.0
+_WORTHWHILE_BYTES: Final = 16 * _MIB
+
+
+def is_due(trimmed_bytes: int, database_bytes: int, *, is_short: bool) -> bool:
+    """Whether enough was trimmed to justify a compaction, which may rewrite the whole database."""
+    if is_short:
+        return trimmed_bytes > min(_WORTHWHILE_BYTES, database_bytes // 100)
+    return trimmed_bytes > max(_WORTHWHILE_BYTES, database_bytes // 4)
+
+
+class Reclaiming:
+    """Frees disk space while it runs."""
+
+    def __init__(self, settings: ClusterSettings, store: StateStore) -> None:
+        self._settings = settings
+        self._store = store
+        self._reclaimed_bytes = 0
+        """The store's `trimmed_bytes` when the last successful compaction began."""
+        self._compacted: Path | None = None
+        """Its database. How much was trimmed before a restart or a snapshot is unknown."""
+        self._replaced: set[Path] | None = None
+        """The files that it replaced, until they are gone."""
+        self._before_bytes = 0
+        self._warn_at_s = 0.0
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            try:
+                if self._has_work():
+                    await call_in_thread(self._advance, "reclaim")
+            except (CompactionError, OSError) as error:
+                if time.monotonic() >= self._warn_at_s:
+                    self._warn_at_s = time.monotonic() + _WARN_S
+                    _log.warning("Disk space cannot be reclaimed yet", reason=error)
+
+    def _has_work(self) -> bool:
+        if self._replaced is not None or self._store.trimmed_bytes > self._reclaimed_bytes:
+            return True
+        return self._free_bytes() < self._settings.bounds.disk_reserve_bytes
+
+    def _advance(self) -> None:
+        """Does what is possible now. Blocks."""
+        free_bytes, reserve_bytes = self._free_bytes(), self._settings.bounds.disk_reserve_bytes
+        is_short = free_bytes < reserve_bytes
+        if is_short:
+            self._store.purge_obsolete_files()
+        if free_bytes < reserve_bytes // 2:
+            remove_copies_that_use_space(self._settings)
+        if self._is_due(is_short=is_short):
+            self._compact()
+        if self._replaced is not None and not self._store.still_on_disk(self._replaced):
+            self._replaced = None
+            _log.info(
+                "The database was compacted",
+                before_mib=self._before_bytes // _MIB,
+                after_mib=self._store.size_bytes() // _MIB,
+                free_mib=self._free_bytes() // _MIB,
+            )
+
+    def _is_due(self, *, is_short: bool) -> bool:
+        store = self._store
+        if not store.head.trimmed:
+            return False
+        if is_short and self._compacted != store.database_path:
+            return True
+        trimmed_bytes = store.trimmed_bytes - self._reclaimed_bytes
+        if not trimmed_bytes or not is_due(trimmed_bytes, store.size_bytes(), is_short=is_short):
+            return False
+        with store.view() as view:
+            is_trimming = bool(view.sweep.through)
+        # A backup or a snapshot keeps the old files: compacting beside one takes more space.
+        return is_short or not (is_trimming or list_copies(self._settings))
+
+    def _compact(self) -> None:
+        store = self._store
+        database, trimmed_bytes = store.database_path, store.trimmed_bytes
+        self._before_bytes = store.size_bytes()
+        self._replaced = store.compact_trimmed()
+        self._compacted, self._reclaimed_bytes = database, trimmed_bytes
+
+    def _free_bytes(self) -> int:
+        return shutil.disk_usage(self._settings.directory.path).free

@@ -1,0 +1,101 @@
+"""Trims history while this node leads; reclaiming.py then frees the disk space.
+
+The leader proposes steps; core/apply/forgetting/trimming.py decides what each removes. All events
+are searched again and again, but only once there are half as many new ones as the last search left,
+or after a day. While a member is short of disk space, they are searched every few seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from typing import TYPE_CHECKING, Final
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure
+from statehouse_server.core.model import Submission
+from statehouse_server.logs import Log
+
+if TYPE_CHECKING:
+    from statehouse_server.core.apply.retention.watermarks import Sweep
+    from statehouse_server.node.expiry import Endings
+    from statehouse_server.node.node import Node
+    from statehouse_server.storage.state_store import StateStore
+
+_log = Log("retention")
+
+_TRIM: Final = Submission(0, 0, b"", trims=True)
+_LOOK_S: Final = 5.0
+_JUMP_S: Final = 5.0
+_REST_AFTER_JUMP_S: Final = 3600.0
+"""What is trimmed is gone, and a clock that jumped ahead may be wrong: somebody can mend it."""
+_STEPS_APART: Final = 8
+"""While there are commits, a step begins after this many times the duration of the last one.
+
+Commits wait for it twice, at the leader and at a follower: for a quarter of the time at most.
+"""
+_DAY_US: Final = 24 * 60 * 60 * 1_000_000
+_REST_WHEN_SHORT_US: Final = 15 * 1_000_000
+"""A full cluster has few new events, but versions age, and agents and labels are removed."""
+
+
+def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False) -> bool:
+    """Whether to search for what can be trimmed.
+
+    reachable: the last event that is old enough. is_short: a member is short of disk space.
+    """
+    if sweep.through:
+        return True
+    new = reachable - sweep.ended_through
+    rest_us = _REST_WHEN_SHORT_US if is_short else _DAY_US
+    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > rest_us
+
+
+class Retention:
+    """Trims while it runs."""
+
+    def __init__(self, node: Node, store: StateStore, endings: Endings) -> None:
+        self._node = node
+        self._store = store
+        self._endings = endings
+        self._offset_s = math.inf
+        """Between the wall clock and the monotonic one, when they were last compared."""
+        self._rests_until_s = 0.0
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            if self._must_trim():
+                await self._step()
+            else:
+                await asyncio.sleep(_LOOK_S)
+
+    def _must_trim(self) -> bool:
+        head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()
+        before_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
+        if self._offset_s > before_s + _JUMP_S:
+            self._rests_until_s = now_s + _REST_AFTER_JUMP_S
+            if head.rules:
+                _log.warning("The clock jumped ahead: this node trims nothing for an hour")
+        if now_s < self._rests_until_s:
+            return False
+        if not head.rules or head.erasures or not self._node.leads():
+            return False
+        with self._store.view() as view:
+            reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)
+            due = is_due(view.sweep, reachable, now_us, is_short=self._node.is_short_of_space())
+        # A clock that is ahead, or was, would trim what is still to be kept.
+        return due and not self._endings.fault()
+
+    async def _step(self) -> None:
+        loop, before = asyncio.get_running_loop(), self._store.head.commit_ts
+        began_s = loop.time()
+        try:
+            await self._node.commit(_TRIM)
+        except Failure:
+            await asyncio.sleep(_LOOK_S)
+            return
+        if self._store.head.commit_ts > before:
+            next_s = began_s + _STEPS_APART * self._store.trimming_s
+            await asyncio.sleep(next_s - loop.time())

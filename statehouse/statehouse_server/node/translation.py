@@ -1,0 +1,172 @@
+"""Translates the types and errors of consensus into the node's own. Pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from statehouse_cluster.interfaces import (
+    MembershipBusy,
+    MembershipRefused,
+    MemberStatus,
+    OutcomeUnknown,
+    Overloaded,
+    Role,
+)
+
+from statehouse_server.core.errors import Failure, LeaderHint, Reason
+from statehouse_server.core.model import Committed, Refused
+from statehouse_server.status import AddStep, Event, MemberFacts, NodeStatus, Phase
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from statehouse_cluster.interfaces import AddProgress, Certificates, Member, Status
+
+    from statehouse_server.storage.state_store import StateStore
+
+
+_REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
+    Overloaded: (Reason.OVERLOADED, "the leader's queue is full; nothing was written: try again"),
+    OutcomeUnknown: (
+        Reason.OUTCOME_UNKNOWN,
+        "the leader changed before the outcome was known; repeat the call to learn it",
+    ),
+    TimeoutError: (
+        Reason.OUTCOME_UNKNOWN,
+        "consensus did not answer in time; the change may or may not be made: look at the status",
+    ),
+    MembershipBusy: (
+        Reason.MEMBERSHIP_BUSY,
+        "another change of the members is under way; try again later",
+    ),
+    MembershipRefused: (Reason.MEMBERSHIP_REFUSED, "the change cannot be made"),
+}
+
+_PHASE_REFUSALS = {
+    Phase.STARTING: (Reason.NOT_READY, "is starting; try again, or ask another node"),
+    Phase.FORMING: (Reason.NOT_READY, "waits for the other founding members; start them all"),
+    Phase.JOINING: (Reason.NOT_READY, "waits to be added to a cluster, or catches up"),
+    Phase.DRAINING: (Reason.SHUTTING_DOWN, "is shutting down; ask another node"),
+    Phase.REMOVED: (Reason.REMOVED, "was removed from its cluster; ask another node"),
+    Phase.FAILED: (Reason.SHUTTING_DOWN, "is stopping after a fault; ask another node"),
+}
+
+
+def failure_of(error: Exception) -> Failure | None:
+    """The failure for an error of consensus; None for NotLeader and for unexpected errors."""
+    for kind, (reason, text) in _REASONS.items():
+        if isinstance(error, kind):
+            return Failure(reason, str(error) or text)
+    return None
+
+
+def event_of(status: Status, *, joins: bool) -> Event:
+    """The lifecycle event a status stands for; `joins`: the node was started to join a cluster."""
+    if status.role is Role.REMOVED:
+        return Event.REMOVED
+    if not status.cluster_id:
+        return Event.JOINS if joins else Event.FORMS
+    return Event.JOINS if status.role is Role.JOINER else Event.VOTES
+
+
+def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
+    """The leader's client address, as clients need it."""
+    return None if leader is None else LeaderHint(leader.name, leader.client_address, term)
+
+
+def member_facts(status: MemberStatus) -> MemberFacts:
+    member = status.member
+    return MemberFacts(
+        name=member.name,
+        node_uuid=member.uuid,
+        peer_address=member.peer_address,
+        client_address=member.client_address,
+        voter=status.voter,
+        connected=status.connected,
+        match_index=status.match_index,
+        problem=status.problem,
+        level=status.level,
+    )
+
+
+def add_step(progress: AddProgress) -> AddStep:
+    votes = progress.phase == "voting"
+    return AddStep(
+        phase=progress.phase,
+        bytes_sent=progress.bytes_sent,
+        bytes_total=progress.bytes_total,
+        entries_behind=progress.entries_behind,
+        member=member_facts(MemberStatus(progress.member, votes, True, 0)),
+    )
+
+
+def upgrade_needed(status: Status, level: int) -> Failure:
+    """Why a call that needs this feature level must wait, with the members that are behind."""
+    behind = ", ".join(member.member.name for member in status.members if member.level < level)
+    remedy = f"run a newer release on {behind}" if behind else "it is being raised; try again"
+    return Failure(
+        Reason.UPGRADE_NEEDED,
+        f"this needs feature level {level}, and the cluster has {status.level}; nothing was "
+        f"written: {remedy}",
+    )
+
+
+def phase_refusal(phase: Phase, name: str) -> Failure:
+    """Why the node of this name answers no calls in this phase."""
+    reason, text = _PHASE_REFUSALS[phase]
+    return Failure(reason, f"{name} {text}")
+
+
+def known_self(status: Status) -> Member | None:
+    """This node as the cluster's members know it."""
+    return next((one.member for one in status.members if one.member.name == status.name), None)
+
+
+def node_status(
+    status: Status,
+    phase: Phase,
+    store: StateStore,
+    expiry_fault: str,
+    certificates: Certificates | None,
+) -> NodeStatus:
+    """What a node says of itself."""
+    head = store.head
+    certificate = None if certificates is None else certificates.facts()
+    return NodeStatus(
+        name=status.name,
+        node_uuid=status.uuid,
+        cluster_id=status.cluster_id,
+        role=status.role.value,
+        phase=phase,
+        term=status.term,
+        leader=hint_of(status.leader, status.term),
+        ready=status.ready,
+        members=tuple([member_facts(member) for member in status.members]),
+        log_first_index=status.log_first_index,
+        log_last_index=status.log_last_index,
+        commit_index=status.commit_index,
+        applied_index=status.applied_index,
+        commit_ts=head.commit_ts,
+        committed_at_us=head.committed_at_us,
+        chain_head=head.chain_hash,
+        level=status.level,
+        erased_through=store.erased_through,
+        expiry_fault=expiry_fault,
+        origin=store.origin,
+        certificate_issuer="" if certificate is None else certificate.issuer,
+        certificate_ends_at_us=0 if certificate is None else certificate.ends_at_s * 1_000_000,
+    )
+
+
+def answer_of(result: object) -> Committed | Exception:
+    """What a client is told of the result of its transaction."""
+    if isinstance(result, Committed):
+        return result
+    if isinstance(result, Refused):
+        return Failure(
+            Reason(result.reason),
+            result.message,
+            conflicts=result.conflicts,
+            earliest=result.earliest,
+        )
+    return TypeError(f"the store answered a commit with a {type(result).__name__}")

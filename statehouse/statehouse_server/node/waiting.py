@@ -1,0 +1,310 @@
+"""Connects the event loop with consensus: read barriers, notifications, calls in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections import deque
+from typing import TYPE_CHECKING, TypeVar
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, Reason
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Sequence
+    from pathlib import Path
+    from typing import Any
+
+    from statehouse_cluster.interfaces import Entry, Outcome, Position, StateMachine
+
+    from statehouse_server.core.model import Committed
+    from statehouse_server.node.monitoring.counters import Counts, Histogram
+
+    CommitCallback = Callable[[Committed | Exception], None]
+
+_MOMENT_S = 0.02
+
+
+class BarrierBatch:
+    """Reads that share one barrier; the ticket of its request to consensus."""
+
+    def __init__(self, durations: Histogram) -> None:
+        self.readers: list[asyncio.Future[None]] = []
+        self._durations = durations
+        self._started_s = time.monotonic()
+
+    def complete(self, outcome: Outcome) -> None:
+        """Resumes every reader, with the outcome's error if it has one."""
+        if outcome.error is None:
+            self._durations.observe(time.monotonic() - self._started_s)
+        for reader in self.readers:
+            if reader.done():
+                continue
+            if outcome.error is None:
+                reader.set_result(None)
+            else:
+                reader.set_exception(outcome.error)
+
+
+class Barriers:
+    """Requests read barriers, one for all reads of a turn of the event loop.
+
+    durations: counts how long they took.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        request: Callable[[BarrierBatch], None],
+        durations: Histogram,
+    ) -> None:
+        self._durations = durations
+        self._loop = loop
+        self._request = request
+        self._next: BarrierBatch | None = None
+
+    async def wait(self) -> None:
+        """Returns after a barrier requested after this call; raises the error of consensus."""
+        if self._next is None:
+            self._next = BarrierBatch(self._durations)
+            self._loop.call_soon(self._send)
+        reader: asyncio.Future[None] = self._loop.create_future()
+        self._next.readers.append(reader)
+        await reader
+
+    def _send(self) -> None:
+        batch, self._next = self._next, None
+        if batch is not None:
+            self._request(batch)
+
+
+class CommitTicket:
+    """A commit under way; the ticket of its proposal."""
+
+    __slots__ = ("callback", "generation", "is_step", "size_bytes", "started_s")
+
+    def __init__(
+        self,
+        callback: CommitCallback,
+        size_bytes: int,
+        started_s: float,
+        generation: _Generation,
+        is_step: bool,
+    ) -> None:
+        self.callback = callback
+        self.size_bytes = size_bytes
+        self.started_s = started_s
+        self.generation = generation
+        self.is_step = is_step
+
+
+class _Generation:
+    """Commits that were proposed between two calls of `wait_for_earlier`."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.waiters: list[asyncio.Future[None]] = []
+
+
+class CommitsUnderWay:
+    """The commits that wait for their outcome, within the bounds of core/limits.py."""
+
+    def __init__(self, counts: Counts) -> None:
+        self._counts = counts
+        self.count = 0
+        self.size_bytes = 0
+        self._steps = 0
+        self._ended_at_s = float("-inf")
+        self._generations = deque([_Generation()])
+
+    def add(
+        self,
+        callback: CommitCallback,
+        size_bytes: int,
+        started_s: float,
+        *,
+        is_step: bool = False,
+    ) -> CommitTicket | None:
+        """Counts a commit in; None if there are too many.
+
+        is_step: of trimming, erasing or ending things, which no client waits for.
+        """
+        if self.count and (
+            self.count >= limits.QUEUE_TRANSACTIONS_MAX
+            or self.size_bytes + size_bytes > limits.QUEUE_BYTES_MAX
+        ):
+            return None
+        self.count += 1
+        self.size_bytes += size_bytes
+        self._steps += is_step
+        generation = self._generations[-1]
+        generation.count += 1
+        return CommitTicket(callback, size_bytes, started_s, generation, is_step)
+
+    def is_busy(self) -> bool:
+        """Whether clients are committing."""
+        # Clients that have just got their answers are about to send the next commits.
+        return self.count > self._steps or time.monotonic() < self._ended_at_s + _MOMENT_S
+
+    def overload(self) -> Failure:
+        """The refusal of a commit that was not added."""
+        refusal = Failure(
+            Reason.OVERLOADED,
+            f"{self.count} transactions of {self.size_bytes} bytes are waiting already; nothing "
+            "was written: try again",
+        )
+        self._counts.refuse_commit(refusal)
+        return refusal
+
+    def end(self, outcomes: Sequence[tuple[CommitTicket, Committed | Exception]]) -> None:
+        """Counts commits out that have their outcomes, and hands these over."""
+        errors = [outcome for _, outcome in outcomes if isinstance(outcome, Exception)]
+        self._counts.end_commits([ticket.started_s for ticket, _ in outcomes], errors)
+        now_s = time.monotonic()
+        for ticket, outcome in outcomes:
+            self.count -= 1
+            self.size_bytes -= ticket.size_bytes
+            ticket.generation.count -= 1
+            if ticket.is_step:
+                self._steps -= 1
+            else:
+                self._ended_at_s = now_s
+            ticket.callback(outcome)
+        while len(self._generations) > 1 and not self._generations[0].count:
+            for waiter in self._generations.popleft().waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    async def wait_for_earlier(self) -> None:
+        """Returns when every commit has its outcome that is under way now."""
+        if not self.count:
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        self._generations[-1].waiters.append(waiter)
+        self._generations.append(_Generation())
+        await waiter
+
+
+class Notifier:
+    """Wakes waiting coroutines; `notify` may be called on any thread, the rest on the loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._waiters = 0
+        self._is_scheduled = False
+        self._event = asyncio.Event()
+
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Returns when `condition()` holds; checks now and after each notification.
+
+        Raises what `condition` raises.
+        """
+        self._waiters += 1
+        try:
+            while True:
+                event = self._event
+                if condition():
+                    return
+                await event.wait()
+        finally:
+            self._waiters -= 1
+
+    def notify(self) -> None:
+        """Makes all waiting coroutines check their conditions."""
+        if self._waiters and not self._is_scheduled:
+            self._is_scheduled = True
+            # A closed loop has no waiters left.
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._wake)
+
+    def _wake(self) -> None:
+        self._is_scheduled = False
+        event, self._event = self._event, asyncio.Event()
+        event.set()
+
+
+class NotifyingMachine:
+    """A state machine that notifies after it applied entries or installed a snapshot.
+
+    apply_durations: counts how long each step took.
+    """
+
+    def __init__(
+        self, machine: StateMachine, notifier: Notifier, apply_durations: Histogram
+    ) -> None:
+        self._machine = machine
+        self._notifier = notifier
+        self._apply_durations = apply_durations
+        self.position = machine.position
+        self.configuration = machine.configuration
+        self.group = machine.group
+        self.now_us = machine.now_us
+        self.sync = machine.sync
+        self.prepare_checkpoint = machine.prepare_checkpoint
+        self.checkpoint = machine.checkpoint
+
+    def apply(
+        self, entries: Sequence[Entry], position: Position, configuration: bytes | None
+    ) -> Sequence[Sequence[object]]:
+        """Applies the entries, then notifies."""
+        started_s = time.monotonic()
+        results = self._machine.apply(entries, position, configuration)
+        if entries:
+            self._apply_durations.observe(time.monotonic() - started_s)
+            self._notifier.notify()
+        return results
+
+    def install(self, directory: Path) -> None:
+        """Installs the snapshot, then notifies."""
+        self._machine.install(directory)
+        self._notifier.notify()
+
+
+_T = TypeVar("_T")
+
+
+def start_work(
+    work: Coroutine[Any, Any, _T], on_error: Callable[[Exception], None]
+) -> asyncio.Task[_T]:
+    """Runs `work` until it is cancelled; `on_error` gets the error that ends it before."""
+
+    def end(task: asyncio.Task[_T]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):
+            on_error(error)
+
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(end)
+    return task
+
+
+async def call_in_thread(call: Callable[[], _T], name: str) -> _T:
+    """Runs `call` in a thread of its own and returns its result or raises its exception.
+
+    Cancelling stops the wait, not the call.
+    """
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[_T] = loop.create_future()
+
+    def complete(result: _T | None, error: Exception | None) -> None:
+        if future.done():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(result)  # type: ignore[arg-type]  # None only beside an error
+
+    def run() -> None:
+        result, error = None, None
+        try:
+            result = call()
+        except Exception as raised:
+            error = raised
+        # A closed loop has nobody waiting.
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(complete, result, error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return await future

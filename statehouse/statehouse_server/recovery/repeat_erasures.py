@@ -1,0 +1,90 @@
+"""Erases from a restored history what was erased after its backup was taken."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Refused
+from statehouse_server.core.system_records import Erasure, Mark, Removal
+from statehouse_server.recovery.force_new_cluster import RecoveryRefused, append, commit_mark
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from statehouse_server.storage.state_store import StateStore
+
+
+class PastErasure(Struct, frozen=True):
+    """An erasure as the SDK's `Erased.to_dict()` and `statehousectl -o json erase` give it."""
+
+    namespace: str
+    agent: str
+    commit_ts: int
+    key: str = ""
+    prefix: str = ""
+    before: int = 0
+    reason: str = ""
+    removed: bool = False
+    dry_run: bool = False
+    forks: tuple[PastErasure, ...] = ()
+
+
+def read_list(path: Path) -> list[PastErasure]:
+    """Reads JSON documents, each an erasure or an array. Raises RecoveryRefused or OSError."""
+    text = path.read_text("utf-8", errors="replace").strip()
+    decode = json.JSONDecoder().raw_decode
+    erasures: list[PastErasure] = []
+    while text:
+        try:
+            document, end = decode(text)
+            entries = document if isinstance(document, list) else [document]
+            erasures.extend(_checked(msgspec.convert(entry, PastErasure)) for entry in entries)
+        except (ValueError, msgspec.ValidationError) as error:
+            raise RecoveryRefused(
+                f"{path} is no list of erasures: number {len(erasures) + 1} in it has a fault: "
+                f"{error}; it holds what `statehousectl -o json erase` wrote, or the "
+                "JSON of `erase(...).to_dict()`"
+            ) from None
+        text = text[end:].lstrip()
+    return [each for erasure in erasures for each in (*erasure.forks, erasure)]
+
+
+def _checked(erasure: PastErasure) -> PastErasure:
+    if erasure.dry_run:
+        raise ValueError("it is a dry run, which erased nothing")
+    return erasure
+
+
+def erase_again(store: StateStore, erasures: Iterable[PastErasure]) -> None:
+    """Repeats the erasures that the restored history does not know.
+
+    Agents that began later are in no backup, so there is nothing to erase of them.
+    """
+    last = store.origin.commit_ts
+    missing = (one for one in erasures if one.commit_ts > last)
+    for erasure in sorted(missing, key=lambda one: one.commit_ts):
+        before = erasure.before if erasure.before <= last else 0
+        _commit(store, erasure, Erasure(erasure.key, erasure.prefix, before))
+        while store.head.erasures:
+            append(store)
+        if erasure.removed:
+            _commit(store, erasure, Removal())
+
+
+def _commit(store: StateStore, erasure: PastErasure, mark: Mark) -> None:
+    try:
+        answer = commit_mark(store, erasure.namespace, erasure.agent, mark, erasure.reason)
+    except Failure as error:
+        raise _refused(erasure, str(error)) from None
+    if isinstance(answer, Refused) and answer.reason != Reason.AGENT_NOT_FOUND:
+        raise _refused(erasure, answer.message)
+
+
+def _refused(erasure: PastErasure, why: str) -> RecoveryRefused:
+    return RecoveryRefused(f"the erasure at commit_ts {erasure.commit_ts}: {why}")

@@ -1,0 +1,118 @@
+"""Makes an admin of whoever has the token whose digest lies beside a node's certificate.
+
+So a new cluster has an admin without a password, and a cluster that lost its last one gets another:
+whoever can write there owns the node anyway. Each digest counts once, also after it was revoked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from statehouse_server.core import codec
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.feature_levels import ACCESS_LEVEL
+from statehouse_server.core.model import (
+    Expectation,
+    Metadata,
+    Precondition,
+    Submission,
+    Transaction,
+)
+from statehouse_server.core.system_records import access
+from statehouse_server.core.system_records.access import ADMIN, Token, User
+from statehouse_server.logs import Log
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from statehouse_server.rpc.backend import Backend, StateView
+
+FILE: Final = "first-admin"
+_LOOK_S: Final = 0.5
+
+_log = Log("access")
+
+
+class FirstAdmin:
+    """Watches the file with the digest while this node leads."""
+
+    def __init__(self, backend: Backend, file: Path, random_id: Callable[[], bytes]) -> None:
+        """random_id: returns 16 random bytes."""
+        self._backend = backend
+        self._file = file
+        self._random_id = random_id
+        self._done = ""
+        self._fault = ""
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            try:
+                await self.look()
+            except Failure as failure:
+                # It does not lead any more, or other members run an older release.
+                if failure.message != self._fault:
+                    _log.info("The first admin has to wait", reason=failure.message)
+                    self._fault = failure.message
+            await asyncio.sleep(_LOOK_S)
+
+    async def look(self) -> None:
+        """Makes the admin if the file holds a digest that never counted."""
+        digest = self._read()
+        if digest in ("", self._done) or not self._backend.leads():
+            return
+        self._backend.require_level(ACCESS_LEVEL)
+        with await self._backend.view(stale=False) as view:
+            submission = None if _was_known(view, digest) else self._submission(view, digest)
+        if submission is not None:
+            await self._propose(submission, digest)
+            _log.info("The token of this folder is an admin's now", user=ADMIN, file=self._file)
+        self._done = digest
+
+    async def _propose(self, submission: Submission, digest: str) -> None:
+        try:
+            await self._backend.commit(submission)
+        except Failure as failure:
+            if failure.reason is Reason.INVALID_ARGUMENT:
+                # What the file holds is no digest, and never will be.
+                self._done = digest
+            raise
+
+    def _read(self) -> str:
+        try:
+            return self._file.read_text("ascii").strip()
+        except FileNotFoundError:
+            return ""
+        except (OSError, UnicodeError) as error:
+            if str(error) != self._fault:
+                self._fault = str(error)
+                _log.warning("The first admin's file cannot be read", file=self._file, error=error)
+            return ""
+
+    def _submission(self, view: StateView, digest: str) -> Submission:
+        users = [mark for mark, _ in view.access_marks() if isinstance(mark, User)]
+        before = next((user for user in users if user.name == ADMIN), User(ADMIN))
+        roles, token = tuple(sorted({*before.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
+        operation = access.operation_of(User(ADMIN, roles, (*before.tokens, token)))
+        key, last = operation.key, view.commit_ts
+        unchanged = Expectation.UNCHANGED_SINCE.value
+        transaction = Transaction(
+            self._random_id(),
+            1,
+            f"{FILE}-{digest[:8]}",
+            (operation,),
+            (Precondition(access.NAMESPACE, access.AGENT, key, unchanged, last),),
+            Metadata(actor="statehoused", reason=f"the file {FILE} of a node's folder"),
+        )
+        return Submission(last, 0, codec.encode_transaction(transaction))
+
+
+def _was_known(view: StateView, digest: str) -> bool:
+    """Whether the admin ever had this token."""
+    key = access.USERS + ADMIN
+    return any(
+        row is not None and digest.encode() in row.record.value
+        for row in view.versions(access.NAMESPACE, access.AGENT, key)
+    )

@@ -1,0 +1,79 @@
+"""Implements statehouse.v2.AccessService, but for the replay of its changes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import access_pb2, common_pb2
+
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.system_records.access import ADMIN, BUILT_IN, VERBS, Ban, Role, User
+from statehouse_server.rpc.auth.permissions import Need
+from statehouse_server.rpc.wire import system_records
+
+if TYPE_CHECKING:
+    from typing import Any
+
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import Backend, StateView
+
+
+class AccessService:
+    """The service for users and roles."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def list_access(
+        self, request: access_pb2.ListAccessRequest
+    ) -> access_pb2.ListAccessResponse:
+        with await self._view(request) as view:
+            response = access_pb2.ListAccessResponse(served_at=view.commit_ts)
+            for name, grants in BUILT_IN.items():
+                response.roles.add(role=system_records.role_to_wire(Role(name, grants)))
+            for mark, record in view.access_marks():
+                facts: dict[str, Any] = {
+                    "version": record.version,
+                    "commit_ts": record.commit_ts,
+                    "committed_at_us": record.committed_at_us,
+                }
+                if isinstance(mark, Ban) and mark.owner:
+                    response.banned_earlier.append(system_records.ban_to_wire(mark))
+                elif isinstance(mark, Ban):
+                    response.banned.append(mark.serial)
+                elif isinstance(mark, User):
+                    response.users.add(user=system_records.user_to_wire(mark), **facts)
+                else:
+                    response.roles.add(role=system_records.role_to_wire(mark), **facts)
+            return response
+
+    async def check_access(
+        self, request: access_pb2.CheckAccessRequest, caller: Caller
+    ) -> access_pb2.CheckAccessResponse:
+        if request.verb not in VERBS:
+            raise Failure(
+                Reason.INVALID_ARGUMENT,
+                f"there is no verb {request.verb!r:.40}; use one of {', '.join(VERBS)}",
+            )
+        name = request.user or caller.user
+        exact = bool(request.agent_id)
+        need = Need(request.verb, request.namespace, request.agent_id, exact)
+        with await self._view(request) as view:
+            found = [mark for mark, _ in view.access_marks()]
+            response = access_pb2.CheckAccessResponse(user=name, served_at=view.commit_ts)
+        if name != caller.user:
+            caller.require([Need(ADMIN)])
+        roles = dict(BUILT_IN)
+        roles.update({role.name: role.grants for role in found if isinstance(role, Role)})
+        users = [user for user in found if isinstance(user, User)]
+        response.allowed = not users
+        for user in users:
+            if user.name == name:
+                allowing = [role for role in user.roles if need.is_in(roles.get(role, ()))]
+                response.roles.extend(allowing)
+                response.allowed = bool(allowing)
+        return response
+
+    async def _view(self, request: Any) -> StateView:
+        stale = request.consistency == common_pb2.CONSISTENCY_STALE
+        return await self._backend.view(stale=stale)

@@ -1,0 +1,101 @@
+"""Keeps what an exchange has yet to tell its client, and counts the memory that this takes."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import limits
+from statehouse_server.rpc.wire import commits
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from statehouse_server.core.model import Committed
+    from statehouse_server.rpc.backpressure.response_budget import Outbox
+
+_COMMITTED_BYTES_MAX = 1024 * 1024
+"""Bytes after which a message takes no more answers to commits; one may take as many."""
+_VERSION_BYTES, _RESULT_BYTES = 40, 160
+"""What a version takes in memory, and a result beside its key; encoded they are smaller."""
+
+
+class Replies:
+    """The replies of one stream that wait to be sent.
+
+    count_commits: counts commits that succeeded, by when they arrived.
+    """
+
+    def __init__(self, outbox: Outbox, count_commits: Callable[[list[float]], None]) -> None:
+        self.size_bytes = 0
+        self._outbox = outbox
+        self._count_commits = count_commits
+        self._committed: deque[tuple[int, float, Committed, int]] = deque()
+        self._encoded: deque[bytes] = deque()
+        self._is_closed = False
+
+    def __bool__(self) -> bool:
+        return bool(self._committed or self._encoded)
+
+    def add(self, response: bytes) -> None:
+        """Adds an encoded ExchangeResponse with one reply."""
+        if not self._is_closed:
+            self._encoded.append(response)
+            self._hold(len(response))
+
+    def add_committed(self, call_id: int, started_s: float, committed: Committed) -> None:
+        """Adds the answer to a commit.
+
+        They are encoded and counted together later, at a third of the cost of a message for each.
+        """
+        if self._is_closed:
+            return
+        size_bytes = _VERSION_BYTES * len(committed.versions)
+        for result in committed.results:
+            size_bytes += _RESULT_BYTES + len(result.key)
+        self._committed.append((call_id, started_s, committed, size_bytes))
+        self._hold(size_bytes)
+
+    def close(self) -> None:
+        """Drops all replies, and what still comes: of calls whose client did not wait."""
+        self._is_closed = True
+        self._committed.clear()
+        self._encoded.clear()
+        self._hold(-self.size_bytes)
+
+    def next_message(self) -> tuple[bytes, int]:
+        """The next message and its number of replies: at least one, and as many as fit."""
+        message, count = self._next_committed()
+        parts, size_bytes = [message], len(message)
+        while self._encoded:
+            reply_bytes = len(self._encoded[0])
+            if count and size_bytes + reply_bytes > limits.MESSAGE_BYTES_MAX:
+                break
+            # Encoded messages of repeated fields may be concatenated.
+            parts.append(self._encoded.popleft())
+            size_bytes += reply_bytes
+            self._hold(-reply_bytes)
+            count += 1
+        return b"".join(parts), count
+
+    def _next_committed(self) -> tuple[bytes, int]:
+        response = state_pb2.ExchangeResponse()
+        add, waiting = response.replies.add, self._committed
+        size_bytes = 0
+        all_started_s: list[float] = []
+        while waiting and size_bytes < _COMMITTED_BYTES_MAX:
+            call_id, started_s, committed, held_bytes = waiting.popleft()
+            reply = add()
+            reply.id = call_id
+            commits.fill_committed(reply.commit, committed)
+            size_bytes += held_bytes
+            all_started_s.append(started_s)
+        self._hold(-size_bytes)
+        self._count_commits(all_started_s)
+        return response.SerializeToString(), len(all_started_s)
+
+    def _hold(self, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        self._outbox.unsent_bytes += size_bytes

@@ -1,0 +1,92 @@
+"""Bounds the memory taken by responses that clients have not accepted yet."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from statehouse_server.core import limits
+from statehouse_server.logs import Log
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import grpc
+
+_log = Log("rpc")
+
+_STALLED_S = 0.5
+"""A client that accepts nothing for this long may be disconnected if others need the memory."""
+_LOOK_S = 0.05
+"""How long all who wait for memory wait before the next one is disconnected."""
+_GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
+"""A client that accepts nothing for this long loses its call in any case."""
+SWEEP_INTERVAL_S = 5.0
+"""How often to call `sweep`."""
+
+
+class _Write(NamedTuple):
+    context: grpc.aio.ServicerContext[Any, Any]
+    size_bytes: int
+    began_s: float
+
+
+class Outbox:
+    """The writes of one node that are under way.
+
+    disconnect: ends the connection of a client, given as gRPC names it. Only that frees what gRPC
+    has taken over: the end of a single call is sent after its unread messages.
+    """
+
+    def __init__(self, disconnect: Callable[[str], None]) -> None:
+        self.unsent_bytes = 0
+        """Add encoded responses that wait for their write."""
+        self._disconnect = disconnect
+        self._writes: dict[asyncio.Timeout, _Write] = {}
+        self._look_again_at_s = 0.0
+
+    async def write(
+        self,
+        context: grpc.aio.ServicerContext[Any, Any],
+        message: bytes,
+        deadline: asyncio.Timeout,
+    ) -> None:
+        """Sends a message; `deadline` is the timeout around the call, which `sweep` may end."""
+        self._writes[deadline] = _Write(context, len(message), time.monotonic())
+        self.unsent_bytes += len(message)
+        try:
+            await context.write(message)
+        finally:
+            self.unsent_bytes -= len(message)
+            del self._writes[deadline]
+
+    async def room(self) -> None:
+        """Returns when there is memory for one more response, up to 4 MiB."""
+        while self.unsent_bytes > limits.UNSENT_BYTES_MAX:
+            self._disconnect_largest()
+            await asyncio.sleep(_LOOK_S)
+
+    def sweep(self) -> None:
+        """Ends the calls of clients that accept nothing any more."""
+        give_up_s = time.monotonic() - _GIVE_UP_S
+        for deadline, write in self._writes.items():
+            if write.began_s <= give_up_s and not deadline.expired():
+                deadline.reschedule(asyncio.get_running_loop().time())
+
+    def _disconnect_largest(self) -> None:
+        """Disconnects the client that leaves the most unread."""
+        now_s = time.monotonic()
+        if now_s < self._look_again_at_s:
+            return
+        self._look_again_at_s, stalled_s = now_s + _LOOK_S, now_s - _STALLED_S
+        unread: Counter[str] = Counter()
+        for write in self._writes.values():
+            if write.began_s <= stalled_s:
+                unread[write.context.peer()] += write.size_bytes
+        for client, size_bytes in unread.most_common(1):
+            _log.warning(
+                "Disconnected a client that reads nothing", client=client, bytes=size_bytes
+            )
+            self._disconnect(client)

@@ -1,0 +1,89 @@
+"""Turns rows into a stream of messages of bounded size, one turn of the event loop at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, TypeVar
+
+from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure.scheduler import QUIET_S
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+
+    from google.protobuf.message import Message
+
+    from statehouse_server.rpc.backpressure.scheduler import Pacer
+
+Row = TypeVar("Row")
+
+_ROW_OVERHEAD_BYTES = 32
+_LARGE_ROWS_MAX = 4
+"""Messages full after so few rows are encoded in a thread."""
+
+
+async def messages(
+    pacer: Pacer,
+    rows: Iterable[Row | None],
+    size: Callable[[Row], int],
+    build: Callable[[list[Row]], Message],
+) -> AsyncGenerator[bytes, None]:
+    """Yields encoded messages, at least one; `build` makes one from a list of rows.
+
+    size: a row's variable bytes. A message ends with the row that reaches CHUNK_BYTES_MAX or
+    CHUNK_ROWS_MAX, so it exceeds them by one row at most. While `rows` yields only None, or the
+    read waits for its turn, a message without rows goes out every half second.
+    """
+    read, now_s = pacer.start(), pacer.now_s
+    bytes_max, rows_max = limits.CHUNK_BYTES_MAX, limits.CHUNK_ROWS_MAX
+    chunk: list[Row] = []
+    size_bytes = 0
+    is_started = False
+    try:
+        while not await read.resume():
+            yield build([]).SerializeToString()
+        quiet_at_s = now_s() + QUIET_S
+        for row in rows:
+            if row is not None:
+                chunk.append(row)
+                size_bytes += size(row) + _ROW_OVERHEAD_BYTES
+            is_full = size_bytes >= bytes_max or len(chunk) >= rows_max
+            time_s = now_s()
+            if time_s < read.pause_at_s and not is_full:
+                continue
+            if is_full or time_s >= quiet_at_s:
+                message = await _encoded(build, chunk, size_bytes)
+                # Drop the rows first: a client that reads slowly must not keep them in memory, too.
+                chunk, size_bytes, row = [], 0, None
+                read.pause()
+                yield message
+                is_started, quiet_at_s = True, now_s() + QUIET_S
+                del message
+            read.pause()
+            while not await read.resume():
+                yield build([]).SerializeToString()
+        if chunk or not is_started:
+            message = await _encoded(build, chunk, size_bytes)
+            read.pause()
+            yield message
+    finally:
+        read.pause()
+
+
+async def _encoded(
+    build: Callable[[list[Row]], Message], rows: list[Row], size_bytes: int
+) -> bytes:
+    if size_bytes < limits.CHUNK_BYTES_MAX or len(rows) > _LARGE_ROWS_MAX:
+        return build(rows).SerializeToString()
+    # One row may hold the origins of 100,000 fields, which take half a second to convert.
+    return await asyncio.to_thread(lambda: build(rows).SerializeToString())
+
+
+def at_most(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
+    """The first `count` rows, and every None among them; 0: all. Reads no further row."""
+    seen = 0
+    for row in rows:
+        yield row
+        seen += row is not None
+        if count and seen == count:
+            return

@@ -1,0 +1,195 @@
+"""Detects when this node's history differs from the one its cluster agreed on."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from statehouse_proto.services import CLUSTER_SERVICE, HISTORY_SERVICE, methods
+from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2
+
+from statehouse_server.core.errors import Failure
+from statehouse_server.logs import Log
+from statehouse_server.status import Phase
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from statehouse_server.rpc.backend import Backend, StateView
+    from statehouse_server.rpc.channels import Channels
+    from statehouse_server.status import MemberFacts
+
+_log = Log("divergence")
+
+DOUBTS_MAX = 3
+"""Doubtful rounds in a row after which the node stops."""
+
+_ANSWER_S = 2.0
+_RETRY_S = 1.0
+"""Pause after an inconclusive round."""
+
+_STATUS = methods(CLUSTER_SERVICE)["Status"]
+_RESOLVE = methods(HISTORY_SERVICE)["Resolve"]
+
+
+@dataclass(frozen=True, slots=True)
+class PeerChain:
+    """Another voter's chain hash beside this node's, at the last commit both have."""
+
+    name: str
+    address: str
+    commit_ts: int
+    theirs: bytes
+    own: bytes
+
+    @property
+    def agrees(self) -> bool:
+        return self.theirs == self.own
+
+
+class Verdict(Enum):
+    """The result of one round."""
+
+    SOUND = "sound"
+    """No peer that answered differs."""
+    CONFIRMED = "confirmed"
+    """A peer differs, but a majority has this node's history."""
+    DOUBTFUL = "doubtful"
+    """A peer differs, and the silent ones could still confirm this node."""
+    WRONG = "wrong"
+    """A peer differs, and no majority can have this node's history."""
+
+
+def judge(voters: int, peers: Sequence[PeerChain]) -> Verdict:
+    """Judges the peers that answered; `voters` counts all voters, this node included.
+
+    A peer counts as agreeing only if it has reached the last commit at which another one differs.
+    """
+    differing = [peer for peer in peers if not peer.agrees]
+    if not differing:
+        return Verdict.SOUND
+    furthest = max(peer.commit_ts for peer in differing)
+    agreeing = sum(peer.agrees and peer.commit_ts >= furthest for peer in peers)
+    silent = voters - 1 - len(differing) - agreeing
+    majority = voters // 2 + 1
+    if 1 + agreeing >= majority:
+        return Verdict.CONFIRMED
+    return Verdict.DOUBTFUL if 1 + agreeing + silent >= majority else Verdict.WRONG
+
+
+class HistoryDiffers(Exception):
+    """This node's history is not the one its cluster agreed on."""
+
+
+def divergence_of(name: str, voters: int, peers: Sequence[PeerChain]) -> HistoryDiffers:
+    """The error with which the node `name` stops."""
+    differing = sorted((peer for peer in peers if not peer.agrees), key=lambda peer: peer.commit_ts)
+    first = differing[0]
+    others = ", ".join(f"{peer.name} at {peer.address}" for peer in differing)
+    verb = "differs" if len(differing) == 1 else "differ"
+    return HistoryDiffers(
+        f"at commit_ts {first.commit_ts} the history of {name} has the hash {first.own.hex()}, "
+        f"that of {first.name} has {first.theirs.hex()}; {others} {verb}, and no majority "
+        f"of the {voters} members confirms {name}. Run `statehousectl verify` against the other "
+        f"members; if they are sound, replace this one: remove {name} from the cluster and add a "
+        "node with a new name and an empty directory"
+    )
+
+
+class DivergenceCheck:
+    """Compares this node with the other voters every `interval_s` seconds."""
+
+    def __init__(self, backend: Backend, channels: Channels, interval_s: float) -> None:
+        self._backend = backend
+        self._channels = channels
+        self._interval_s = interval_s
+        self._doubts = 0
+        self._differing: frozenset[str] = frozenset()
+
+    async def run(self) -> None:
+        """Runs rounds until cancelled."""
+        while True:
+            conclusive = await self.round()
+            await asyncio.sleep(self._interval_s if conclusive else min(self._interval_s, _RETRY_S))
+
+    async def round(self) -> bool:
+        """Asks all other voters once; stops the node if its history is wrong.
+
+        Returns whether a majority answered and left no doubt.
+        """
+        status = self._backend.status()
+        voters = [member for member in status.members if member.voter]
+        others = [member for member in voters if member.name != status.name]
+        if status.phase is not Phase.SERVING or len(others) == len(voters):
+            return False
+        peers = await self._ask_all(others, status.cluster_id)
+        self._log_changes(peers)
+        verdict = judge(len(voters), peers)
+        self._doubts = self._doubts + 1 if verdict is Verdict.DOUBTFUL else 0
+        if verdict is Verdict.WRONG or self._doubts >= DOUBTS_MAX:
+            self._backend.fail(divergence_of(status.name, len(voters), peers))
+        is_conclusive = verdict is not Verdict.DOUBTFUL and 1 + len(peers) > len(voters) // 2
+        if is_conclusive and verdict is not Verdict.WRONG:
+            self._backend.counts.confirm_history()
+        return is_conclusive
+
+    async def _ask_all(self, others: list[MemberFacts], cluster_id: str) -> list[PeerChain]:
+        try:
+            view = await self._backend.view(stale=True)
+        except Failure:
+            return []
+        try:
+            requests = [self._ask(member, cluster_id, view) for member in others]
+            return [peer for peer in await asyncio.gather(*requests) if peer is not None]
+        finally:
+            view.close()
+
+    async def _ask(self, member: MemberFacts, cluster_id: str, view: StateView) -> PeerChain | None:
+        """One member's chain; None if it is silent or another node answers at its address."""
+        address = member.client_address
+        if not address:
+            return None
+        try:
+            status: cluster_pb2.StatusResponse = await self._channels.unary(
+                address, _STATUS, cluster_pb2.StatusRequest(), timeout_s=_ANSWER_S
+            )
+            if (status.name, status.cluster_id) != (member.name, cluster_id):
+                return None
+            commit_ts, chain_hash = status.commit_ts, status.chain_head
+            if commit_ts > view.commit_ts:
+                resolved = await self._resolve(address, view.commit_ts)
+                commit_ts = resolved.hash_of or resolved.commit_ts
+                chain_hash = resolved.chain_hash
+                if commit_ts > view.commit_ts:
+                    return None  # Trimmed there.
+        except Failure:
+            return None
+        if view.hashed_from(commit_ts) != commit_ts:
+            return None  # Trimmed here.
+        return PeerChain(member.name, address, commit_ts, chain_hash, view.chain_hash_at(commit_ts))
+
+    async def _resolve(self, address: str, commit_ts: int) -> history_pb2.ResolveResponse:
+        request = history_pb2.ResolveRequest(
+            at=common_pb2.Point(commit_ts=commit_ts), consistency=common_pb2.CONSISTENCY_STALE
+        )
+        response: history_pb2.ResolveResponse = await self._channels.unary(
+            address, _RESOLVE, request, timeout_s=_ANSWER_S
+        )
+        return response
+
+    def _log_changes(self, peers: list[PeerChain]) -> None:
+        """Logs each peer that differs and did not before."""
+        differing = [peer for peer in peers if not peer.agrees]
+        for peer in differing:
+            if peer.name not in self._differing:
+                _log.warning(
+                    "A member has another history",
+                    member=peer.name,
+                    address=peer.address,
+                    commit_ts=peer.commit_ts,
+                    theirs=peer.theirs.hex(),
+                    own=peer.own.hex(),
+                )
+        self._differing = frozenset(peer.name for peer in differing)

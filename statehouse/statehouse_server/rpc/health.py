@@ -1,0 +1,53 @@
+"""Keeps gRPC's standard health service up to date."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from grpc_health.v1 import health, health_pb2
+from statehouse_proto.services import (
+    ACCESS_SERVICE,
+    CLUSTER_SERVICE,
+    HISTORY_SERVICE,
+    STATE_SERVICE,
+    V1_SERVICE,
+)
+
+from statehouse_server import status
+
+if TYPE_CHECKING:
+    from statehouse_server.rpc.backend import Backend
+
+_INTERVAL_S = 0.05
+_SERVING = health_pb2.HealthCheckResponse.SERVING
+_NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+class Health:
+    """The health of one node, and of each of its services."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._published: dict[str, bool] = {}
+        self.servicer = health.aio.HealthServicer()  # type: ignore[attr-defined]  # stubs lack it
+
+    async def run(self) -> None:
+        """Refreshes until cancelled."""
+        while True:
+            await self.refresh()
+            await asyncio.sleep(_INTERVAL_S)
+
+    async def refresh(self) -> None:
+        """Publishes changes since the last call."""
+        for service, answers in self._answers().items():
+            if self._published.get(service) is not answers:
+                self._published[service] = answers
+                await self.servicer.set(service, _SERVING if answers else _NOT_SERVING)
+
+    def _answers(self) -> dict[str, bool]:
+        """Whether each service can answer; the name "" stands for the whole node."""
+        phase, leader = self._backend.phase, self._backend.leader()
+        answers = status.can_answer(phase, leader_known=leader is not None)
+        services = ("", V1_SERVICE, STATE_SERVICE, HISTORY_SERVICE, ACCESS_SERVICE)
+        return {**dict.fromkeys(services, answers), CLUSTER_SERVICE: status.has_status(phase)}

@@ -1,0 +1,334 @@
+"""Runs the gRPC server: its limits, its services, health, start and stop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import socket
+import time
+from functools import partial
+from typing import TYPE_CHECKING
+
+import grpc
+from grpc_health.v1 import health, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+from statehouse_proto.services import (
+    ACCESS_SERVICE,
+    CLUSTER_SERVICE,
+    HISTORY_SERVICE,
+    STATE_SERVICE,
+    V1_SERVICE,
+)
+
+from statehouse_server import process
+from statehouse_server.core import limits
+from statehouse_server.logs import Log
+from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, Guard
+from statehouse_server.rpc.auth.bootstrap_admin import FILE, FirstAdmin
+from statehouse_server.rpc.auth.service import AccessService
+from statehouse_server.rpc.backpressure import request_budget, response_budget, sockets
+from statehouse_server.rpc.backpressure.calls import Calls
+from statehouse_server.rpc.backpressure.request_budget import Inbox
+from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.channels import Channels, server_credentials
+from statehouse_server.rpc.divergence import DivergenceCheck
+from statehouse_server.rpc.handlers import Handlers
+from statehouse_server.rpc.health import Health
+from statehouse_server.rpc.routes import (
+    access_handlers,
+    cluster_handlers,
+    history_handlers,
+    service_of,
+    state_handlers,
+    v1_handlers,
+)
+from statehouse_server.rpc.services.cluster import ClusterService
+from statehouse_server.rpc.services.exchange import Exchange
+from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.services.recent import RecentActivity
+from statehouse_server.rpc.services.replay import Replays
+from statehouse_server.rpc.services.state import StateService
+from statehouse_server.rpc.services.watch import Followers
+from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
+from statehouse_server.rpc.v1.leader_route import LeaderRoute
+from statehouse_server.supervisor import supervise
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Mapping
+    from pathlib import Path
+
+    from statehouse_server.rpc.auth.identity import OwnerOf
+    from statehouse_server.rpc.backend import Backend
+    from statehouse_server.rpc.channels import Certificates
+    from statehouse_server.rpc.services.points import NowUs
+
+
+_log = Log("rpc")
+
+SERVICES = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE, V1_SERVICE)
+
+_PENDING_CALLS_MAX = 4096
+"""Calls that arrived and that nobody has taken yet; each may hold a window of its stream."""
+
+_OPTIONS = (
+    ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),
+    ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
+    ("grpc.max_concurrent_streams", limits.CONNECTION_STREAMS_MAX),
+    ("grpc.max_metadata_size", limits.CALL_METADATA_BYTES_MAX),
+    # Above 1,000 calls that nobody has taken yet gRPC cancels some: too few after an election, when
+    # all clients come at once.
+    ("grpc.server.max_pending_requests", _PENDING_CALLS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", _PENDING_CALLS_MAX),
+    # Else windows grow to megabytes, and so does what arrives before anybody reads it.
+    ("grpc.http2.bdp_probe", 0),
+    # A second daemon on the same port must fail to start.
+    ("grpc.so_reuseport", 0),
+    # After 30 s of silence the peer is pinged; without a reply its calls end.
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    # Without it, gRPC waits a minute for the reply.
+    ("grpc.http2.ping_timeout_ms", 10_000),
+    # The SDK pings every 5 s, and gRPC ends connections that ping more often than this.
+    ("grpc.http2.min_ping_interval_without_data_ms", 4_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+
+
+_BANS_INTERVAL_S = 0.25
+_FILES_INTERVAL_S = 0.05
+_FILES_SHORT_INTERVAL_S = 0.005
+_FILES_LOG_INTERVAL_S = 10.0
+_MEMORY_INTERVAL_S = 0.1
+_MEMORY_STEP_BYTES = 16 * 1024 * 1024
+_MEMORY_CALM_S = 3.0
+"""After a growth, what was in use is mostly free again."""
+
+
+class BindError(Exception):
+    """The server cannot listen on its address; the text says why. `errno` may be None."""
+
+    def __init__(self, message: str, cause: OSError | None = None) -> None:
+        super().__init__(message)
+        self.errno = None if cause is None else cause.errno
+
+
+class RpcServer:
+    """The gRPC server of a node; create it inside a running event loop."""
+
+    def __init__(
+        self,
+        certificates: Certificates | None = None,
+        connections_max: int | None = None,
+        *,
+        clients: str = CERTIFICATES,
+        owner_of: OwnerOf | None = None,
+    ) -> None:
+        """certificates: with them clients must prove who they are.
+
+        connections_max: further clients are disconnected; None: as many as files allow.
+        clients: what they prove it with, CERTIFICATES or TOKENS.
+        owner_of: says whose a certificate is, if not by names of this product.
+        """
+        self._owner_of = owner_of
+        self._clients = clients
+        self._credentials = certificates and server_credentials(
+            certificates, asks_clients=clients == CERTIFICATES
+        )
+        options = (
+            *_OPTIONS,
+            ("grpc.max_allowed_incoming_connections", connections_max or process.connections_max()),
+        )
+        self._server = grpc.aio.server(
+            interceptors=(Calls(self._disconnect),),
+            options=options,
+            maximum_concurrent_rpcs=limits.CALLS_MAX + limits.CONNECTION_STREAMS_MAX,
+        )
+        self._channels = Channels(certificates)
+        self._inbox = Inbox(lambda: sockets.received_bytes(self._port), self._disconnect)
+        self._outbox = Outbox(self._disconnect)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._guard: Guard | None = None
+
+    def bind(self, host: str, port: int) -> int:
+        """Binds the port, a free one for 0, and returns it; calls wait until `start`."""
+        _check_free(host, port)
+        shown = f"[{host}]" if ":" in host else host
+        try:
+            if self._credentials is None:
+                self._port = self._server.add_insecure_port(f"{shown}:{port}")
+            else:
+                self._port = self._server.add_secure_port(f"{shown}:{port}", self._credentials)
+            return self._port
+        except RuntimeError as error:
+            raise BindError(f"cannot listen on {shown}:{port}: {error}") from None
+
+    def knows(self, header: str, certificate: bytes) -> bool:
+        """Whether somebody is a user or a node, by a header with a token or a certificate in PEM.
+
+        The certificate must be verified.
+        """
+        return self._guard is not None and self._guard.knows(header, certificate)
+
+    def _disconnect(self, client: str) -> None:
+        sockets.disconnect(self._port, client)
+
+    async def start(
+        self,
+        backend: Backend,
+        version: str,
+        git_sha: str,
+        *,
+        now_us: NowUs,
+        compare_interval_s: float = 0,
+        secure: Path | None = None,
+        stale_without_leader_s: float = 0,
+        ban: Callable[[Collection[str], Mapping[str, int]], None] = lambda *banned: None,
+    ) -> None:
+        """Starts all services on top of `backend`.
+
+        now_us: the clock that stamps commits.
+        compare_interval_s: seconds between checks against the other members' history; 0: none.
+        secure: the folder of this node's certificates, where the first admin's digest may be.
+        stale_without_leader_s: how long stale reads go on without a leader; 0: for ever.
+        ban: is told which certificates are revoked, as `AccessRules.banned` has them.
+        """
+        pacer = Pacer(backend.is_committing, self._outbox)
+        reads = Reads(backend, pacer, now_us)
+        followers = Followers(backend, pacer)
+        replays, guard = Replays(reads, followers), None
+        state = StateService(reads, replays)
+        route = LeaderRoute(backend, state, self._channels)
+        if self._credentials is not None:
+            about = now_us, route.last_commit_ts, stale_without_leader_s, self._owner_of
+            guard = self._guard = Guard(backend, self._clients, *about)
+            self._channels.token = guard.node_token
+            self._start_job("bans", partial(_enforce_bans, guard, ban))
+        self._exchange = Exchange(reads, self._inbox, self._outbox, guard)
+        gateway = V1Gateway(
+            backend,
+            route,
+            (version, git_sha),
+            monotonic_s=time.monotonic,
+            random_id=lambda: os.urandom(16),
+        )
+        self._health = Health(backend)
+        await self._health.refresh()
+        make = Handlers(self._inbox, self._outbox, backend.counts, guard)
+        cluster = ClusterService(backend, pacer, version, git_sha)
+        history = history_handlers(make, HistoryService(reads), RecentActivity(reads))
+        self._server.add_generic_rpc_handlers(
+            (
+                service_of(STATE_SERVICE, state_handlers(make, state, self._exchange)),
+                service_of(HISTORY_SERVICE, history),
+                service_of(CLUSTER_SERVICE, cluster_handlers(make, cluster)),
+                service_of(ACCESS_SERVICE, access_handlers(make, AccessService(backend), replays)),
+                service_of(V1_SERVICE, v1_handlers(make, gateway)),
+            )
+        )
+        health_pb2_grpc.add_HealthServicer_to_server(self._health.servicer, self._server)
+        if guard is None:
+            # Reflection cannot check who calls it.
+            reflection.enable_server_reflection(
+                (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
+            )
+        await self._server.start()
+        self._start_job("health", self._health.run)
+        self._start_job("followers", followers.run)
+        self._start_job("open files", partial(_keep_files, self._port))
+        self._start_job("memory", _keep_memory)
+        self._start_job("sweep", partial(_every, SWEEP_INTERVAL_S, gateway.sweep))
+        self._start_job(
+            "inbox", partial(_every, request_budget.SWEEP_INTERVAL_S, self._inbox.sweep)
+        )
+        self._start_job(
+            "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._outbox.sweep)
+        )
+        if secure is not None and self._clients == TOKENS:
+            first = FirstAdmin(backend, secure / FILE, lambda: os.urandom(16))
+            self._start_job("first admin", first.run)
+        if compare_interval_s:
+            divergence = DivergenceCheck(backend, self._channels, compare_interval_s)
+            self._start_job("divergence", divergence.run)
+
+    def _start_job(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
+        self._tasks.append(asyncio.create_task(supervise(name, job)))
+
+    async def refresh_health(self) -> None:
+        """Updates health at once, so that clients leave before the server stops."""
+        await self._health.refresh()
+
+    async def stop(self, grace_s: float) -> None:
+        """Refuses new calls, waits `grace_s` for those under way, then cancels them."""
+        for task in self._tasks:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+        self._exchange.end()
+        await self._server.stop(grace_s)
+        await self._channels.close()
+
+
+def _check_free(host: str, port: int) -> None:
+    """Raises BindError if the port is taken: gRPC only logs the reason."""
+    try:
+        info = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except OSError as error:
+        raise BindError(f"cannot find the address of {host}: {error.strerror}") from error
+    family, kind, protocol, _, address = info[0]
+    with socket.socket(family, kind, protocol) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(address)
+            probe.listen(1)
+        except OSError as error:
+            raise BindError(
+                f"cannot listen on {host}:{port}: {error.strerror}; stop what uses the address, or "
+                "choose another one",
+                error,
+            ) from error
+
+
+async def _every(interval_s: float, sweep: Callable[[], None]) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        # Without a free file, a process cannot look at itself; the next time it may.
+        with contextlib.suppress(OSError):
+            sweep()
+
+
+async def _enforce_bans(
+    guard: Guard, ban: Callable[[Collection[str], Mapping[str, int]], None]
+) -> None:
+    while True:
+        await asyncio.sleep(_BANS_INTERVAL_S)
+        ban(*guard.rules().banned)
+
+
+async def _keep_files(port: int) -> None:
+    """Keeps open files free for the database."""
+    loop = asyncio.get_running_loop()
+    log_at_s = 0.0
+    while True:
+        count = sockets.disconnect_surplus(port)
+        if count and loop.time() >= log_at_s:
+            _log.warning("Open files ran short: clients were disconnected", count=count)
+            log_at_s = loop.time() + _FILES_LOG_INTERVAL_S
+        await asyncio.sleep(_FILES_SHORT_INTERVAL_S if count else _FILES_INTERVAL_S)
+
+
+async def _keep_memory() -> None:
+    """Returns free memory to the system whenever this process has grown, and once more after it."""
+    now_s = asyncio.get_running_loop().time
+    kept_bytes, again_at_s = process.memory_bytes(), math.inf
+    while True:
+        await asyncio.sleep(_MEMORY_INTERVAL_S)
+        with contextlib.suppress(OSError):
+            has_grown = process.memory_bytes() > kept_bytes + _MEMORY_STEP_BYTES
+            if has_grown or now_s() >= again_at_s:
+                await asyncio.to_thread(process.return_free_memory)
+                kept_bytes = process.memory_bytes()
+                again_at_s = now_s() + _MEMORY_CALM_S if has_grown else math.inf

@@ -1,0 +1,167 @@
+"""Reads events in batches and encodes them, for replays and followers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import limits
+from statehouse_server.rpc.auth.filtering import without_reads_of_others
+from statehouse_server.rpc.wire.events import event_field, replay_response
+from statehouse_server.rpc.wire.previews import cut_event
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterator
+
+    from statehouse_server.core.model import Event
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import StateView
+    from statehouse_server.rpc.backpressure.scheduler import Pacer
+
+_WINDOW_COMMITS = 16_384
+"""How many commits are searched before the client hears of progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class EventScope:
+    """Which events a replay includes, apart from its range."""
+
+    namespace: str | None = None
+    agent_id: str | None = None
+    prefix: str = ""
+    run_id: str = ""
+    caused_by: int = 0
+    with_proof: bool = False
+    proof_only: bool = False
+    with_reads: bool = False
+    with_before: bool = False
+    preview_bytes: int | None = None
+    """Longer values are cut; None: none."""
+    complete: bool = False
+    """Fails if anything in scope was trimmed, instead of leaving it out."""
+    follows: bool = False
+    """The reader has seen all before, and so also sees how an earlier life of the agent ended."""
+    caller: Caller | None = None
+    """Gets only what it may read of `with_reads`; None: anybody gets all of it."""
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether the store finds these events without searching others."""
+        return bool(self.agent_id) and not (self.prefix or self.run_id or self.caused_by)
+
+    def events(
+        self, view: StateView, start: int, end: int, at_once: int, *, newest_first: bool = False
+    ) -> Iterator[Event | None]:
+        """The events from start to end, inclusive, read `at_once` at a time."""
+        if self.proof_only:
+            return view.links(start, end)
+        found = view.events(
+            self.namespace,
+            self.agent_id,
+            start,
+            end,
+            newest_first,
+            prefix=self.prefix,
+            run_id=self.run_id,
+            caused_by=self.caused_by,
+            with_proof=self.with_proof,
+            with_reads=self.with_reads,
+            with_before=self.with_before,
+            complete=self.complete,
+            follows=self.follows,
+            read_ahead=at_once,
+        )
+        caller, most = self.caller, self.preview_bytes
+        if caller is not None:
+            found = (event and without_reads_of_others(event, caller) for event in found)
+        if most is None:
+            return found
+        return (None if event is None else cut_event(event, most) for event in found)
+
+
+class EventReader:
+    """Reads the events of a scope, batch after batch, in turns with other long reads."""
+
+    def __init__(self, scope: EventScope, pacer: Pacer, *, rests: bool = False) -> None:
+        self._scope = scope
+        self._pacer = pacer
+        self._turns = pacer.start(rests=rests)
+        self.through = 0
+        """The batch included every event up to this commit_ts."""
+        self.count = 0
+        """The number of events in the batch."""
+
+    async def batch(
+        self, view: StateView, start: int, end: int, at_once: int
+    ) -> AsyncGenerator[bytes, None]:
+        """Yields encoded ReplayResponses with up to `at_once` events, then sets `through`.
+
+        It reads the batch first and keeps no iterator while it sends. If it has to wait for its
+        turn, it yields responses without events.
+        """
+        # Searching a window costs a seek and a message, which an indexed scope does not need.
+        if not self._scope.is_indexed:
+            end = min(end, start + _WINDOW_COMMITS - 1)
+        ready: list[bytes] = []
+        try:
+            while not await self._turns.resume():
+                yield replay_response([], start - 1)
+            batch = _Batch(at_once)
+            for event in self._scope.events(view, start, end, at_once):
+                is_full = batch.add(event) if event is not None else batch.is_nearly_full()
+                if is_full:
+                    break
+                if self._turns.has_time():
+                    continue
+                self._turns.pause()
+                while not await self._turns.resume():
+                    yield replay_response([], start - 1)
+        finally:
+            self._turns.pause()
+        ready = batch.messages()
+        self.count, self.through = batch.count, batch.through or end
+        with self._pacer.holding(sum(map(len, ready))):
+            for message in ready:
+                yield message
+
+
+class _Batch:
+    """Events encoded as fields of messages."""
+
+    def __init__(self, at_once: int) -> None:
+        self.count = 0
+        self.through = 0
+        self._at_once = at_once
+        self._messages: list[bytes] = []
+        self._fields: list[bytes] = []
+        self._field_bytes = 0
+        self._total_bytes = 0
+
+    def add(self, event: Event) -> bool:
+        """Adds an event; returns whether the batch is full."""
+        field = event_field(event)
+        self._fields.append(field)
+        self._field_bytes += len(field)
+        self.count += 1
+        self.through = event.body.commit_ts
+        if (
+            self._field_bytes >= limits.CHUNK_BYTES_MAX
+            or len(self._fields) >= limits.CHUNK_ROWS_MAX
+        ):
+            self._close_message()
+        return self.count == self._at_once or self._total_bytes >= limits.READ_AHEAD_BYTES_MAX
+
+    def is_nearly_full(self) -> bool:
+        """Whether to stop here, where the store has read nothing ahead."""
+        return self._total_bytes + self._field_bytes >= limits.READ_AHEAD_BYTES_MAX // 2
+
+    def messages(self) -> list[bytes]:
+        if self._fields:
+            self._close_message()
+        return self._messages
+
+    def _close_message(self) -> None:
+        self._messages.append(replay_response(self._fields, self.through))
+        self._fields.clear()
+        self._total_bytes += self._field_bytes
+        self._field_bytes = 0

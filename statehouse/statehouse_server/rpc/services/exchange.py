@@ -1,0 +1,368 @@
+"""Implements StateService/Exchange: a client's commits and reads share one stream.
+
+This saves the cost of a gRPC call for each. The commits of a message are proposed together, its
+reads share a barrier and a view, and replies that are ready together leave together. Each call
+fails on its own. Beyond EXCHANGE_CALLS_MAX calls under way the stream is not read, so further calls
+wait at the client. There are no deadlines here: the client ignores late replies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import grpc
+from statehouse_proto.services import STATE_SERVICE, methods
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.requirements import tells_of_agent
+from statehouse_server.rpc.backpressure.replies import Replies
+from statehouse_server.rpc.backpressure.scheduler import TURN_S
+from statehouse_server.rpc.handlers import Context, counted, failure_of, refuse
+from statehouse_server.rpc.services import point_reads
+from statehouse_server.rpc.services.point_reads import is_stale
+from statehouse_server.rpc.services.reads import view_key
+from statehouse_server.rpc.services.state import submission
+from statehouse_server.rpc.wire import status_codes
+from statehouse_server.rpc.wire.requests import decoded
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterable, Iterator, Sequence
+
+    from statehouse_server.core.model import Committed, Submission
+    from statehouse_server.rpc.auth.authentication import Guard
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import CommitCallback, StateView
+    from statehouse_server.rpc.backpressure.request_budget import Inbox
+    from statehouse_server.rpc.backpressure.response_budget import Outbox
+    from statehouse_server.rpc.services.reads import Reads
+
+_METHODS = methods(STATE_SERVICE)
+_EXCHANGE = _METHODS["Exchange"]
+_METHOD_OF = {
+    "commit": _METHODS["Commit"],
+    "get": _METHODS["Get"],
+    "get_many": _METHODS["GetMany"],
+    None: _EXCHANGE,
+}
+"""What a call asks for; None: this node does not know it."""
+
+_EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
+
+_UNSENT_BYTES_MAX = limits.MESSAGE_BYTES_MAX
+"""Bytes of waiting replies above which reads pause, and the stream is not read."""
+
+
+_TAKE_S_MAX = 0.02
+"""How long the calls of one message are decoded before other calls get the event loop."""
+
+_EXCESS_S, _EXCESS_S_MAX = 0.01, 1.0
+"""How long a stream is not read for each call beyond a quota, and at most."""
+
+
+class _Read(NamedTuple):
+    """A validated Get or GetMany."""
+
+    call_id: int
+    kind: str
+    request: Any
+    started_s: float
+
+
+class Exchange:
+    """The exchange streams of one node."""
+
+    def __init__(
+        self, reads: Reads, inbox: Inbox, outbox: Outbox, guard: Guard | None = None
+    ) -> None:
+        self._reads = reads
+        self._inbox = inbox
+        self._outbox = outbox
+        self._guard = guard
+        self._streams: set[_Stream] = set()
+        self._ending = False
+
+    def handler(self) -> grpc.RpcMethodHandler[Any, Any]:
+        counts = self._reads.backend.counts.of_method(_EXCHANGE.path)
+        return grpc.stream_stream_rpc_method_handler(counted(counts, self._serve))
+
+    def end(self) -> None:
+        """Accepts no further calls; each stream ends after its last reply."""
+        self._ending = True
+        for stream in self._streams:
+            stream.end()
+
+    async def _serve(self, _requests: AsyncIterable[bytes], context: Context) -> None:
+        try:
+            caller = ANYBODY
+            if self._guard is not None:
+                caller = await self._guard.caller(context)
+                self._guard.judge(caller, _EXCHANGE.path, None)
+        except Failure as failure:
+            await refuse(context, failure)
+        stream = _Stream(self._reads, self._inbox, self._outbox, context, caller)
+        self._streams.add(stream)
+        if self._ending:
+            stream.end()
+        try:
+            await stream.serve()
+        finally:
+            self._streams.discard(stream)
+
+
+class _Stream:
+    """One stream: a task reads its calls, the handler writes their replies."""
+
+    def __init__(
+        self,
+        reads: Reads,
+        inbox: Inbox,
+        outbox: Outbox,
+        context: Context,
+        caller: Caller,
+    ) -> None:
+        self._reads = reads
+        self._inbox = inbox
+        self._outbox = outbox
+        self._context = context
+        self._caller = caller
+        count = reads.backend.counts.of_method
+        self._counts = {kind: count(method.path) for kind, method in _METHOD_OF.items()}
+        self._replies = Replies(outbox, self._counts["commit"].end_all)
+        self._under_way = 0
+        self._excess = 0
+        """Calls of the last message that were refused by a quota."""
+        self._failure: Failure | None = None
+        self._has_replies = asyncio.Event()
+        self._has_room = asyncio.Event()
+        self._reading = asyncio.create_task(self._read())
+        self._reading.add_done_callback(lambda _: self._has_replies.set())
+        self._reads_under_way: set[asyncio.Task[None]] = set()
+
+    async def serve(self) -> None:
+        """Serves calls until the client sends no more or `end` is called."""
+        deadline = asyncio.timeout(None)
+        try:
+            async with deadline:
+                await self._write(deadline)
+        except TimeoutError:
+            self._failure = Failure(
+                Reason.DEADLINE_EXCEEDED,
+                "Exchange: the client reads no replies; start a new stream",
+            )
+        finally:
+            self._replies.close()
+            self._reading.cancel()
+            for task in self._reads_under_way:
+                task.cancel()
+        if self._failure is not None:
+            await refuse(self._context, self._failure)
+
+    def end(self) -> None:
+        """Accepts no further calls."""
+        self._reading.cancel()
+
+    # -- Calls in
+
+    async def _read(self) -> None:
+        client = self._context.peer()
+        self._inbox.took(client, b"")
+        try:
+            # Iterating over the requests would keep the last one until the next comes.
+            while (payload := await self._next_request()) is not _EOF:
+                self._inbox.took(client, payload, is_call=False)
+                started_s = time.monotonic()
+                self._caller.recheck()
+                rest = iter(_calls_of(payload))
+                while self._take(rest, started_s):
+                    await asyncio.sleep(0)
+                if self._excess:
+                    # A refusal costs nearly as much as an answer, so each one adds to the wait.
+                    pause_s, self._excess = min(self._excess * _EXCESS_S, _EXCESS_S_MAX), 0
+                    await asyncio.sleep(pause_s)
+                # The next message may never come, and this one may take megabytes.
+                del payload, rest
+        except Failure as failure:
+            # Its traceback would keep the request.
+            self._failure = failure.with_traceback(None)
+        except (grpc.aio.UsageError, grpc.aio.BaseError):
+            # The call has ended; its handler learns of it, too.
+            return
+
+    async def _next_request(self) -> Any:
+        """What the client sends next, read only when there is room: it may take megabytes."""
+        while (
+            self._under_way >= limits.EXCHANGE_CALLS_MAX
+            or self._replies.size_bytes > _UNSENT_BYTES_MAX
+        ):
+            self._has_room.clear()
+            await self._has_room.wait()
+        if self._outbox.unsent_bytes > limits.UNSENT_BYTES_MAX:
+            await self._outbox.room()
+        return await self._context.read()
+
+    def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
+        """Starts calls, for 20 ms at most; returns whether others may be left."""
+        now_s = asyncio.get_running_loop().time
+        stop_at_s, is_late = now_s() + _TAKE_S_MAX, False
+        commits: list[tuple[Submission, CommitCallback]] = []
+        shared: dict[tuple[int, bool], list[_Read]] = {}
+        complete, backend = self._complete, self._reads.backend
+        for encoded in calls:
+            is_late = now_s() > stop_at_s
+            self._under_way += 1
+            kind, call_id = None, 0
+            try:
+                call = decoded(state_pb2.Call, encoded)
+                kind, call_id = call.WhichOneof("call"), call.id
+                if kind == "commit":
+                    made = submission(call.commit, backend, self._caller)
+                    commits.append((made, partial(complete, call_id, started_s)))
+                else:
+                    if self._caller.is_judged:
+                        self._caller.spend_read()
+                    read = _read_of(call_id, kind, call, started_s)
+                    if read.request.at.time_us:
+                        # It may have to wait until the state at that time is final.
+                        self._start_reads([read])
+                    else:
+                        shared.setdefault(view_key(read.request), []).append(read)
+            except Exception as error:
+                self._fail(call_id or _id_of(encoded), kind, started_s, error)
+            if is_late:
+                break
+        if commits:
+            backend.submit(commits)
+        for reads in shared.values():
+            self._start_reads(reads)
+        return is_late
+
+    def _start_reads(self, reads: Sequence[_Read]) -> None:
+        """Starts reads that may share a view."""
+        task = asyncio.create_task(self._run_reads(reads))
+        self._reads_under_way.add(task)
+        task.add_done_callback(self._reads_under_way.discard)
+
+    async def _run_reads(self, reads: Sequence[_Read]) -> None:
+        first = reads[0].request
+        try:
+            if is_stale(first.consistency):
+                self._caller.require_recent_rules()
+            view = await self._reads.open(first, first.at)
+        except Exception as error:
+            for read in reads:
+                self._fail(read.call_id, read.kind, read.started_s, error)
+            return
+        try:
+            now_s = asyncio.get_running_loop().time
+            pause_at_s = now_s() + TURN_S
+            for read in reads:
+                if self._outbox.unsent_bytes > limits.UNSENT_BYTES_MAX:
+                    await self._outbox.room()
+                await self._run_read(view, read, is_alone=len(reads) == 1)
+                if now_s() >= pause_at_s:
+                    await asyncio.sleep(0)
+                    pause_at_s = now_s() + TURN_S
+                while self._replies.size_bytes > _UNSENT_BYTES_MAX:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+        finally:
+            view.close()
+
+    async def _run_read(self, view: StateView, read: _Read, *, is_alone: bool) -> None:
+        # A message with one reply: encoded messages of repeated fields may be concatenated.
+        response = state_pb2.ExchangeResponse()
+        reply = response.replies.add()
+        reply.id = read.call_id
+        try:
+            if read.kind == "get" or tells_of_agent(read.request):
+                self._caller.require_read(read.request.namespace, read.request.agent_id)
+            if is_alone:
+                await self._reads.prove(view, read.request)
+            elif not self._reads.prove_soon(view, read.request):
+                # The others do not wait until its agent has been looked through.
+                self._start_reads([read])
+                return
+            if read.kind == "get":
+                point_reads.fill_get(reply.get, view, read.request, self._reads.now_us)
+            else:
+                await self._reads.fill_get_many(reply.get_many, view, read.request)
+        except Exception as error:
+            self._fail(read.call_id, read.kind, read.started_s, error)
+        else:
+            self._counts[read.kind].end("OK", read.started_s)
+            self._caller.spend_sent(self._send(response))
+
+    # -- Replies out
+
+    def _complete(self, call_id: int, started_s: float, outcome: Committed | Exception) -> None:
+        if isinstance(outcome, Exception):
+            self._fail(call_id, "commit", started_s, outcome)
+            return
+        self._replies.add_committed(call_id, started_s, outcome)
+        self._has_replies.set()
+
+    def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
+        failure = failure_of(_METHOD_OF[kind], error)
+        self._excess += failure.retry_after_ms > 0
+        code = status_codes.CODES[failure.reason]
+        self._counts[kind].end(code.name, started_s)
+        details = status_codes.details_message(failure)
+        reply = state_pb2.Reply(id=call_id, error=details, code=code.value[0])
+        self._send(state_pb2.ExchangeResponse(replies=[reply]))
+
+    def _send(self, response: state_pb2.ExchangeResponse) -> int:
+        """Sends it later; returns its size."""
+        encoded = response.SerializeToString()
+        self._replies.add(encoded)
+        self._has_replies.set()
+        return len(encoded)
+
+    async def _write(self, deadline: asyncio.Timeout) -> None:
+        while True:
+            while not self._replies:
+                if self._reading.done() and not self._under_way:
+                    return
+                self._has_replies.clear()
+                await self._has_replies.wait()
+            message, count = self._replies.next_message()
+            await self._outbox.write(self._context, message, deadline)
+            self._under_way -= count
+            self._has_room.set()
+
+
+def _calls_of(payload: bytes) -> Sequence[bytes]:
+    """The calls of a request, encoded: together they may take much more memory."""
+    calls: Sequence[bytes] = decoded(state_pb2.EncodedExchangeRequest, payload).calls
+    if len(calls) > limits.EXCHANGE_CALLS_MAX:
+        raise Failure(
+            Reason.TOO_LARGE,
+            f"{len(calls)} calls in one message; at most "
+            f"{limits.EXCHANGE_CALLS_MAX} are allowed: split them",
+            limit=LimitExceeded("exchange_calls_max", limits.EXCHANGE_CALLS_MAX, len(calls)),
+        )
+    return calls
+
+
+def _id_of(call: bytes) -> int:
+    """The id of a call that may be malformed; 0 if it cannot be told."""
+    with suppress(Exception):  # protobuf raises several types for invalid bytes
+        return state_pb2.CallId.FromString(call).id
+    return 0
+
+
+def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: float) -> _Read:
+    """Validates a read."""
+    if kind == "get":
+        point_reads.check_get(call.get)
+        return _Read(call_id, kind, call.get, started_s)
+    if kind == "get_many":
+        point_reads.check_get_many(call.get_many)
+        return _Read(call_id, kind, call.get_many, started_s)
+    raise Failure(Reason.INVALID_ARGUMENT, f"call {call_id} is of an unknown kind")

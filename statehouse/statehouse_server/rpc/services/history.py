@@ -1,0 +1,378 @@
+"""Implements statehouse.v2.HistoryService.
+
+Each call uses one view, and its response names the commit_ts of that view.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+from statehouse_proto.v2 import history_pb2, state_pb2
+
+from statehouse_server.core import limits, validation
+from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.system_records import Erasure
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.filtering import hide
+from statehouse_server.rpc.backpressure.streaming import at_most
+from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.wire import history
+from statehouse_server.rpc.wire.previews import cut_difference, cut_event, cut_rows, cut_version
+from statehouse_server.rpc.wire.system_records import rule_from_wire, rule_to_wire
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterator
+
+    from statehouse_server.core.apply.retention.trimming import Trimmed
+    from statehouse_server.core.query_results import (
+        CursorRow,
+        DiffRow,
+        ErasureRow,
+        ExplainedCommit,
+        KeyBlame,
+        LabelRow,
+        VersionRow,
+    )
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import StateView
+    from statehouse_server.rpc.services.reads import Reads
+
+_FORKS_MAX = 1000
+_EXPLAINED_DEFAULT = 1000
+_INPUT_BYTES_MAX = 256
+"""How much an explanation shows of each value that led to the explained one."""
+
+
+class HistoryService:
+    """The service for history."""
+
+    def __init__(self, reads: Reads) -> None:
+        self._reads = reads
+
+    # -- Points
+
+    async def resolve(self, request: history_pb2.ResolveRequest) -> history_pb2.ResolveResponse:
+        if request.agent_id:
+            validation.check_scope(request.namespace, request.agent_id, "")
+        elif request.namespace:
+            validation.check_namespace(request.namespace)
+        async with self._reads.view(request, request.at) as view:
+            scope = LabelScope(request.namespace, request.agent_id)
+            at = self._reads.resolve(view, request, "at", scope)
+            event = view.event(at)
+            hash_of = view.hashed_from(at)
+            return history_pb2.ResolveResponse(
+                commit_ts=at,
+                committed_at_us=0 if event is None else event.committed_at_us,
+                chain_hash=view.chain_hash_at(at),
+                hash_of=0 if hash_of == at else hash_of,
+                served_at=view.commit_ts,
+            )
+
+    async def list_labels(
+        self, request: history_pb2.ListLabelsRequest
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_scope(request.namespace, request.agent_id, "")
+        async with self._reads.view(request, request.at) as view:
+
+            def build(rows: list[LabelRow]) -> history_pb2.ListLabelsResponse:
+                labels = [history.label_to_wire(row) for row in rows]
+                return history_pb2.ListLabelsResponse(labels=labels, served_at=view.commit_ts)
+
+            scope = LabelScope(request.namespace, request.agent_id)
+            at = self._reads.resolve(view, request, "at", scope)
+            rows = chain.from_iterable(
+                view.labels(request.namespace, request.agent_id, at, prefix)
+                for prefix in (MERGE_PREFIXES if request.merges_only else [""])
+            )
+            async for message in self._reads.stream(rows, _label_bytes, build):
+                yield message
+
+    # -- Versions and differences
+
+    async def versions(self, request: history_pb2.VersionsRequest) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id, request.key
+        validation.check_names(*names)
+        async with self._reads.view(request, request.start, request.end) as view:
+            scope = LabelScope(request.namespace, request.agent_id)
+            start, end = 1, view.commit_ts
+            if request.HasField("start"):
+                start = points.range_start(request.start, view, scope)
+            if request.HasField("end"):
+                end = points.range_end(request.end, view, scope)
+            if request.HasField("verified"):
+                # Any version may be asked for, so the whole agent is proven, as for a list.
+                agent = state_pb2.ListKeysRequest(
+                    namespace=names[0], agent_id=names[1], verified=request.verified
+                )
+                await self._reads.prove(view, agent)
+
+            def build(rows: list[VersionRow]) -> history_pb2.VersionsResponse:
+                versions = [history.version_to_wire(row) for row in rows]
+                return history_pb2.VersionsResponse(
+                    versions=versions,
+                    served_at=view.commit_ts,
+                    verified=request.HasField("verified"),
+                )
+
+            rows = cut_rows(_versions(view, request, start, end), cut_version, request)
+            first = at_most(rows, request.limit)
+            async for message in self._reads.stream(first, history.version_bytes, build):
+                yield message
+
+    async def diff(self, request: history_pb2.DiffRequest) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id
+        other = request.other_agent_id or request.agent_id
+        validation.check_scope(*names, request.prefix)
+        validation.check_scope(request.namespace, other, "")
+        async with self._reads.view(request, request.a, request.b) as view:
+            a = self._reads.resolve(view, request, "a", LabelScope(*names))
+            b = self._reads.resolve(view, request, "b", LabelScope(request.namespace, other))
+
+            def build(rows: list[DiffRow]) -> history_pb2.DiffResponse:
+                keys = [history.diff_to_wire(row) for row in rows]
+                return history_pb2.DiffResponse(keys=keys, a=a, b=b, served_at=view.commit_ts)
+
+            found = view.diff(*names, a, other, b, request.prefix)
+            rows = cut_rows(found, cut_difference, request)
+            async for message in self._reads.stream(rows, history.diff_bytes, build):
+                yield message
+
+    # -- Causes
+
+    async def blame(self, request: history_pb2.BlameRequest) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, request.prefix)
+        async with self._reads.view(request, request.at) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+
+            def build(rows: list[KeyBlame]) -> history_pb2.BlameResponse:
+                keys = [history.key_blame_to_wire(row) for row in rows]
+                return history_pb2.BlameResponse(keys=keys, served_at=at)
+
+            rows = view.blame(*names, request.prefix, at, request.fields)
+            async for message in self._reads.stream(rows, history.key_blame_bytes, build):
+                yield message
+
+    async def explain(
+        self, request: history_pb2.ExplainRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id, request.key
+        validation.check_names(*names)
+        if request.version and request.HasField("at"):
+            raise Failure(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+        left = _explained_limit(request.limit)
+        async with self._reads.view(request, request.at) as view:
+            scope = LabelScope(request.namespace, request.agent_id)
+            at = self._reads.resolve(view, request, "at", scope)
+
+            def build(rows: list[ExplainedCommit]) -> history_pb2.ExplainResponse:
+                nonlocal left
+                shown = [_with_inputs_cut(row, request.key) for row in rows[:left]]
+                left -= len(shown)
+                commits = [history.explained_to_wire(row) for row in shown]
+                for commit in commits if caller.is_judged else ():
+                    hide(commit, caller)
+                truncated = len(shown) < len(rows)
+                return history_pb2.ExplainResponse(
+                    commits=commits, truncated=truncated, served_at=at
+                )
+
+            # One row more than the limit shows whether there are more.
+            rows = view.explain(*names, at, request.version, left + 1, caller.sees)
+            async for message in self._reads.stream(rows, history.explained_bytes, build):
+                yield message
+
+    # -- Forks
+
+    async def lineage(
+        self, request: history_pb2.LineageRequest, caller: Caller = ANYBODY
+    ) -> history_pb2.LineageResponse:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, "")
+        async with self._reads.view(request, request.at) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+            ancestry, found = view.lineage(*names, at), view.forks(*names, _FORKS_MAX)
+            forks = [row for row in found if caller.sees(request.namespace, row.agent_id)]
+            return history_pb2.LineageResponse(
+                ancestry=[history.fork_to_wire(row) for row in ancestry],
+                forks=[history.fork_to_wire(row) for row in forks],
+                served_at=view.commit_ts,
+                removed_at=view.removed_at(*names, at),
+            )
+
+    # -- Cursors
+
+    async def get_cursor(
+        self, request: history_pb2.GetCursorRequest, caller: Caller = ANYBODY
+    ) -> history_pb2.GetCursorResponse:
+        validation.check_namespace(request.namespace)
+        validation.check_name(request.name, "name")
+        async with self._reads.view(request) as view:
+            row = view.cursor(request.namespace, request.name)
+            if row is not None and row.exists and not caller.sees(request.namespace, row.agent_id):
+                # The refusal must not name the agent.
+                caller.require_read(request.namespace, "")
+            return history_pb2.GetCursorResponse(
+                cursor=history.cursor_to_wire(request.name, row), served_at=view.commit_ts
+            )
+
+    async def list_cursors(
+        self, request: history_pb2.ListCursorsRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_namespace(request.namespace)
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[CursorRow]) -> history_pb2.ListCursorsResponse:
+                cursors = [history.cursor_to_wire(row.name, row) for row in rows]
+                return history_pb2.ListCursorsResponse(cursors=cursors, served_at=view.commit_ts)
+
+            rows = (
+                row if row is None or caller.sees(request.namespace, row.agent_id) else None
+                for row in view.cursors(request.namespace)
+            )
+            async for message in self._reads.stream(rows, _cursor_bytes, build):
+                yield message
+
+    # -- Retention
+
+    async def list_rules(
+        self, request: history_pb2.ListRulesRequest
+    ) -> history_pb2.ListRulesResponse:
+        validation.check_namespace(request.namespace)
+        async with self._reads.view(request) as view:
+            rules = [rule_to_wire(rule) for rule in view.retention.rules(request.namespace)]
+            return history_pb2.ListRulesResponse(rules=rules, served_at=view.commit_ts)
+
+    async def preview_rule(
+        self, request: history_pb2.PreviewRuleRequest
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_namespace(request.namespace)
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[Trimmed]) -> history_pb2.PreviewRuleResponse:
+                facts = {} if not rows else asdict(rows[-1])
+                return history_pb2.PreviewRuleResponse(**facts, served_at=view.commit_ts)
+
+            rule, now_us = rule_from_wire(request.rule), self._reads.now_us()
+            rows = view.retention.preview(request.namespace, rule, now_us)
+            async for message in self._reads.stream(rows, lambda _: 0, build):
+                yield message
+
+    async def preview_erasure(
+        self, request: history_pb2.PreviewErasureRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        namespace, agent_id = request.namespace, request.agent_id
+        erasure = Erasure(request.erasure.key, request.erasure.prefix, request.erasure.before)
+        validation.check_scope(namespace, agent_id, "")
+        validation.check_erasure(erasure, "")
+        async with self._reads.view(request) as view:
+            points.check_reached(erasure.before, view)
+
+            def build(rows: list[ErasureRow]) -> history_pb2.PreviewErasureResponse:
+                agents = [history_pb2.ErasureReach(**structs.asdict(row)) for row in rows]
+                return history_pb2.PreviewErasureResponse(agents=agents, served_at=view.commit_ts)
+
+            rows: Iterator[ErasureRow | None] = iter(())
+            if view.has_agent(namespace, agent_id):
+                sees = partial(caller.sees, namespace)
+                rows = view.preview_erasure(namespace, agent_id, erasure, sees)
+            async for message in self._reads.stream(rows, _erasure_bytes, build):
+                yield message
+
+    # -- Verification
+
+    async def verify(self, request: history_pb2.VerifyRequest) -> AsyncGenerator[bytes, None]:
+        _check_verify(request)
+        view = await self._reads.backend.view(stale=True)
+        turns = self._reads.pacer.start()
+        progress = history_pb2.VerifyResponse(through=request.after)
+        try:
+            points.check_reached(request.after, view)
+            names = request.namespace or None, request.agent_id or None
+            while not await turns.resume():
+                yield progress.SerializeToString()
+            for row in view.verify(request.after, *names):
+                if row is None and turns.has_time():
+                    continue
+                turns.pause()
+                if row is not None:
+                    progress = history.verified_to_wire(row)
+                    yield progress.SerializeToString()
+                    if row.finished:
+                        return
+                while not await turns.resume():
+                    yield progress.SerializeToString()
+        finally:
+            turns.pause()
+            view.close()
+
+
+def _versions(
+    view: StateView, request: history_pb2.VersionsRequest, start: int, end: int
+) -> Iterator[VersionRow | None]:
+    names, after = (request.namespace, request.agent_id, request.key), request.after_version
+    known, last = None, end
+    with suppress(Failure):  # It may be trimmed: then all versions are looked through.
+        known = view.get_version(*names, after, end) if after else None
+    # The commit of that version may have made others, too: it belongs to the range.
+    if known is not None and request.newest_first:
+        end = min(end, known.commit_ts)
+    elif known is not None:
+        start = max(start, known.commit_ts)
+    rows = view.versions(*names, start, end, request.newest_first, last)
+    if not after:
+        return rows
+    if request.newest_first:
+        return (row for row in rows if row is None or row.record.version < after)
+    return (row for row in rows if row is None or row.record.version > after)
+
+
+def _check_verify(request: history_pb2.VerifyRequest) -> None:
+    if not request.agent_id:
+        if request.namespace:
+            raise Failure(
+                Reason.INVALID_ARGUMENT,
+                "agent_id is empty; name an agent of the namespace, or leave out both for all",
+            )
+        return
+    validation.check_scope(request.namespace, request.agent_id, "")
+    if request.after:
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            "after and an agent exclude each other: an agent's events are checked from the first",
+        )
+
+
+def _with_inputs_cut(row: ExplainedCommit, key: str) -> ExplainedCommit:
+    return structs.replace(row, event=cut_event(row.event, _INPUT_BYTES_MAX, whole=key))
+
+
+def _explained_limit(limit: int) -> int:
+    if limit > limits.EXPLAIN_COMMITS_MAX:
+        raise Failure(
+            Reason.TOO_LARGE,
+            f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
+            "fewer, and continue from one of them",
+            limit=LimitExceeded("explain_commits_max", limits.EXPLAIN_COMMITS_MAX, limit),
+        )
+    return limit or _EXPLAINED_DEFAULT
+
+
+def _label_bytes(row: LabelRow) -> int:
+    return len(row.name)
+
+
+def _erasure_bytes(row: ErasureRow) -> int:
+    return len(row.agent_id) + sum(map(len, row.keys))
+
+
+def _cursor_bytes(row: CursorRow) -> int:
+    return len(row.name) + len(row.agent_id) + len(row.prefix)

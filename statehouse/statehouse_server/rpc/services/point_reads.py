@@ -1,0 +1,162 @@
+"""Answers reads of named keys from a view. Pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import common_pb2, state_pb2
+
+from statehouse_server.core import limits, validation
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.rpc.services import points
+from statehouse_server.rpc.wire import state
+from statehouse_server.rpc.wire.previews import cut_record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from statehouse_server.core.model import Record
+    from statehouse_server.rpc.backend import StateView
+
+_MESSAGE_OVERHEAD_BYTES = 64 * 1024
+_STALE = common_pb2.CONSISTENCY_STALE
+_CONSISTENCIES = (common_pb2.CONSISTENCY_LINEARIZABLE, _STALE)
+
+
+def is_stale(consistency: int) -> bool:
+    """Whether the request accepts stale state; refuses unknown consistencies."""
+    if consistency not in _CONSISTENCIES:
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"consistency {consistency} is unknown; use linearizable or stale",
+        )
+    return consistency == _STALE
+
+
+def check_get(request: state_pb2.GetRequest) -> None:
+    """Refuses invalid names, and a version together with a point."""
+    validation.check_names(request.namespace, request.agent_id, request.key)
+    if request.version and request.HasField("at"):
+        raise Failure(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+
+
+def get(
+    view: StateView, request: state_pb2.GetRequest, now_us: points.NowUs
+) -> state_pb2.GetResponse:
+    """Answers a checked request."""
+    response = state_pb2.GetResponse()
+    fill_get(response, view, request, now_us)
+    return response
+
+
+def fill_get(
+    response: state_pb2.GetResponse,
+    view: StateView,
+    request: state_pb2.GetRequest,
+    now_us: points.NowUs,
+) -> None:
+    """Answers a checked request in `response`, an empty message."""
+    namespace, agent_id, key = request.namespace, request.agent_id, request.key
+    if request.version:
+        record: Record | None = view.get_version(namespace, agent_id, key, request.version)
+        served_at = view.commit_ts
+    elif request.HasField("at"):
+        served_at = _at(view, request, now_us)
+        record = view.get(namespace, agent_id, key, served_at)
+    else:
+        record, served_at = view.get(namespace, agent_id, key), view.commit_ts
+    if record is not None and request.HasField("preview_bytes"):
+        record = cut_record(record, request.preview_bytes)
+    state.fill_record(response.record, key, record)
+    response.served_at = served_at
+    if request.HasField("verified"):
+        response.verified = True
+
+
+def _at(
+    view: StateView, request: state_pb2.GetRequest | state_pb2.GetManyRequest, now_us: points.NowUs
+) -> int:
+    scope = points.LabelScope(request.namespace, request.agent_id)
+    return points.state_at(request.at, view, now_us, scope)
+
+
+def check_get_many(request: state_pb2.GetManyRequest) -> None:
+    """Refuses too many keys and invalid names."""
+    count = len(request.keys)
+    if count > limits.GET_MANY_KEYS_MAX:
+        raise Failure(
+            Reason.TOO_LARGE,
+            f"{count} keys in one read; at most {limits.GET_MANY_KEYS_MAX} are allowed: split it",
+            limit=LimitExceeded("get_many_keys_max", limits.GET_MANY_KEYS_MAX, count),
+        )
+    for key in request.keys:
+        validation.check_names(request.namespace, request.agent_id, key)
+
+
+def fill_get_many(
+    response: state_pb2.GetManyResponse,
+    view: StateView,
+    request: state_pb2.GetManyRequest,
+    now_us: points.NowUs,
+) -> Iterator[int]:
+    """Answers a checked request in `response`, an empty message; refuses what exceeds one message.
+
+    Yields its bytes after each key: some take a millisecond, though a preview shows little of them.
+    """
+    at = _at(view, request, now_us) if request.HasField("at") else None
+    response.served_at = view.commit_ts if at is None else at
+    if request.HasField("verified"):
+        response.verified = True
+    size_bytes = 0
+    most = request.preview_bytes if request.HasField("preview_bytes") else None
+    ttls_us = _Ttls(view, request.namespace, request.agent_id, at) if request.with_ttl else None
+    for key in request.keys:
+        record = view.get(request.namespace, request.agent_id, key, at)
+        if record is not None and most is not None:
+            record = cut_record(record, most)
+        size_bytes += len(key) * 4 + (0 if record is None else len(record.value))
+        _check_bytes(size_bytes)
+        filled = response.records.add()
+        state.fill_record(filled, key, record)
+        if ttls_us is not None and record is not None:
+            filled.ttl_us = ttls_us.of(record)
+        yield size_bytes
+
+
+class _Ttls:
+    """Tells for how long an agent's values were written; those a fork inherits do not end."""
+
+    def __init__(self, view: StateView, namespace: str, agent_id: str, at: int | None) -> None:
+        self._view = view
+        self._agent = namespace, agent_id
+        self._removed_at = view.removed_at(namespace, agent_id, at)
+        self._by_commit: dict[int, dict[tuple[str, int], int]] = {}
+
+    def of(self, record: Record) -> int:
+        """In microseconds; 0: until somebody replaces it."""
+        if record.commit_ts <= self._removed_at:
+            return 0  # Inherited, perhaps from an earlier generation of this very name.
+        written = self._by_commit.get(record.commit_ts)
+        if written is None:
+            written = self._by_commit[record.commit_ts] = self._written_by(record.commit_ts)
+        return written.get((record.key, record.version), 0)
+
+    def _written_by(self, commit_ts: int) -> dict[tuple[str, int], int]:
+        event = self._view.event(commit_ts)
+        if event is None or not event.body.actions:
+            return {}
+        return {
+            (row.key, row.version): action.ttl_us
+            for row, action in zip(event.rows, event.actions, strict=True)
+            if action is not None and (row.namespace, row.agent_id) == self._agent
+        }
+
+
+def _check_bytes(size_bytes: int) -> None:
+    most = limits.MESSAGE_BYTES_MAX - _MESSAGE_OVERHEAD_BYTES
+    if size_bytes > most:
+        raise Failure(
+            Reason.TOO_LARGE,
+            f"the records exceed {most} bytes together; read fewer keys at once",
+            limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
+        )

@@ -1,0 +1,150 @@
+"""Resolves points in history (a number, a time, a label) to a commit_ts. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, NamedTuple
+
+from statehouse_server.core import validation
+from statehouse_server.core.errors import Failure, Reason
+
+if TYPE_CHECKING:
+    from statehouse_proto.v2 import common_pb2
+
+    from statehouse_server.rpc.backend import StateView
+
+NowUs = Callable[[], int]
+"""Returns UTC microseconds."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_US_MAX = 253_402_300_799_999_999  # the last microsecond of the year 9999
+_LABELS_LISTED = 5
+
+
+class LabelScope(NamedTuple):
+    """The agent whose labels a point may name."""
+
+    namespace: str
+    agent_id: str
+
+
+def state_at(point: common_pb2.Point, view: StateView, now_us: NowUs, scope: LabelScope) -> int:
+    """The commit_ts whose state the point names.
+
+    Fails with FUTURE_POINT if the view has not reached it, with BEFORE_BEGINNING for a time before
+    the first commit.
+    """
+    which = point.WhichOneof("point")
+    if which == "time_us":
+        _check_past(_time_us(point), view, now_us)
+        return _at_time(point.time_us, view)
+    if which == "label":
+        return _at_label(point.label, view, scope)
+    return _at_commit(_commit_ts(point), view)
+
+
+def range_start(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
+    """The first commit_ts of a range that starts at `point`, inclusive."""
+    which = point.WhichOneof("point")
+    if which == "time_us":
+        return view.resolve_time(_time_us(point) - 1, first=True) + 1
+    if which == "label":
+        return max(_at_label(point.label, view, scope), 1)
+    return max(_commit_ts(point), 1)
+
+
+def range_end(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
+    """The last commit_ts of a range that ends at `point`, inclusive; at most the view's own."""
+    which = point.WhichOneof("point")
+    if which == "time_us":
+        return view.resolve_time(_time_us(point))
+    if which == "label":
+        return _at_label(point.label, view, scope)
+    return min(_commit_ts(point), view.commit_ts)
+
+
+def check_reached(commit_ts: int, view: StateView) -> None:
+    """Refuses a commit_ts after the view's own."""
+    _at_commit(commit_ts, view)
+
+
+def _commit_ts(point: common_pb2.Point) -> int:
+    if point.WhichOneof("point") is None:
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            "the point is empty; set commit_ts, time_us or label, or leave the point out",
+        )
+    return point.commit_ts
+
+
+def _at_commit(commit_ts: int, view: StateView) -> int:
+    if commit_ts > view.commit_ts:
+        raise Failure(
+            Reason.FUTURE_POINT,
+            f"commit_ts {commit_ts} is in the future; the last commit is {view.commit_ts}",
+        )
+    return commit_ts
+
+
+def _time_us(point: common_pb2.Point) -> int:
+    if not 0 <= point.time_us <= _TIME_US_MAX:
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"time_us is {point.time_us}; it must lie between the years 1970 and 9999",
+        )
+    return point.time_us
+
+
+def _check_past(time_us: int, view: StateView, now_us: NowUs) -> None:
+    if time_us > max(now_us(), view.committed_at_us):
+        raise Failure(
+            Reason.FUTURE_POINT,
+            f"the time {_shown(time_us)} is in the future; ask for a past one",
+        )
+
+
+def _at_time(time_us: int, view: StateView) -> int:
+    first_us = view.first_committed_at_us
+    if first_us is not None and time_us >= first_us:
+        return view.resolve_time(time_us)
+    begins = "nothing is committed yet"
+    if first_us is not None:
+        begins = f"history begins at {_shown(first_us)}, with commit_ts 1"
+    raise Failure(
+        Reason.BEFORE_BEGINNING,
+        f"the time {_shown(time_us)} is before the first commit: {begins}; "
+        "commit_ts 0 is the empty beginning",
+    )
+
+
+def _at_label(name: str, view: StateView, scope: LabelScope) -> int:
+    if not (scope.namespace and scope.agent_id):
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"the label {name!r} belongs to an agent: name the namespace and the agent_id",
+        )
+    validation.check_scope(scope.namespace, scope.agent_id, "")
+    commit_ts = view.label(scope.namespace, scope.agent_id, name)
+    if commit_ts is None:
+        raise Failure(
+            Reason.LABEL_NOT_FOUND,
+            f"agent {scope.agent_id!r} of namespace {scope.namespace!r} has no label {name!r}; "
+            f"{_label_names(view, scope)}",
+        )
+    return commit_ts
+
+
+def _label_names(view: StateView, scope: LabelScope) -> str:
+    """The first labels, in words; stops at the first None, so that it stays short."""
+    names: list[str] = []
+    for row in view.labels(scope.namespace, scope.agent_id):
+        if row is None or len(names) == _LABELS_LISTED:
+            names.append("more")
+            break
+        names.append(repr(row.name))
+    return f"it has {', '.join(names)}" if names else "it has none"
+
+
+def _shown(time_us: int) -> str:
+    return (_EPOCH + timedelta(microseconds=time_us)).isoformat()

@@ -1,0 +1,187 @@
+"""Answers what was active last, and how active an agent was, for people who look on."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from statehouse_proto.v2 import history_pb2
+
+from statehouse_server.core import validation
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.query_results import NextPage
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.filtering import hide_maker
+from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.wire import state
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterator
+
+    from statehouse_server.core.query_results import ActiveAgent, ActiveRun
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import StateView
+    from statehouse_server.rpc.services.reads import Reads
+
+_LIMIT_DEFAULT = 50
+_LIMIT_MAX = 1000
+_COLUMNS_MAX = 1000
+_COUNTED_AT_ONCE = 64
+
+
+class RecentActivity:
+    """The part of HistoryService that tells of activity."""
+
+    def __init__(self, reads: Reads) -> None:
+        self._reads = reads
+
+    async def activity(self, request: history_pb2.ActivityRequest) -> history_pb2.ActivityResponse:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, "")
+        if not 1 <= request.columns <= _COLUMNS_MAX:
+            raise Failure(
+                Reason.INVALID_ARGUMENT,
+                f"columns is {request.columns}; it must lie between 1 and {_COLUMNS_MAX}",
+            )
+        async with self._reads.view(request, request.start, request.end) as view:
+            response = history_pb2.ActivityResponse(served_at=view.commit_ts)
+            marks = _columns(view, request, response)
+            response.points.extend(marks)
+            before = -1
+            for place, count in enumerate(view.activity.counts(*names, marks)):
+                if place:
+                    response.counts.append(count - before)
+                before = response.events = count
+                if place % _COUNTED_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+            return response
+
+    async def recent_agents(
+        self, request: history_pb2.RecentAgentsRequest
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_namespace(request.namespace)
+        if request.prefix:
+            validation.check_name(request.prefix, "prefix")
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[Any]) -> history_pb2.RecentAgentsResponse:
+                response = history_pb2.RecentAgentsResponse(served_at=view.commit_ts)
+                for row in rows:
+                    if isinstance(row, NextPage):
+                        response.next = row.before
+                    else:
+                        _fill_agent(response.agents.add(), row)
+                return response
+
+            page = _page(request.before, request.limit, view)
+            rows = view.activity.agents(request.namespace, request.prefix, request.delimiter, *page)
+            async for message in self._reads.stream(rows, _agent_bytes, build):
+                yield message
+
+    async def recent_runs(
+        self, request: history_pb2.RecentRunsRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        if request.agent_id:
+            validation.check_scope(request.namespace, request.agent_id, "")
+        else:
+            validation.check_namespace(request.namespace)
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[Any]) -> history_pb2.RecentRunsResponse:
+                response = history_pb2.RecentRunsResponse(served_at=view.commit_ts)
+                for row in rows:
+                    if isinstance(row, NextPage):
+                        response.next = row.before
+                    else:
+                        _fill_run(response.runs.add(), row, request.namespace, caller)
+                return response
+
+            before, limit = _page(request.before, request.limit, view)
+            names = request.namespace, request.agent_id, request.prefix
+            if request.agent_id or caller.sees(request.namespace, ""):
+                rows = view.activity.runs(*names, before, limit)
+            else:
+                found = view.activity.runs(*names, before, _LIMIT_MAX)
+                rows = _seen_runs(found, partial(caller.sees, request.namespace), limit)
+            async for message in self._reads.stream(rows, _run_bytes, build):
+                yield message
+
+
+def _columns(
+    view: StateView, request: history_pb2.ActivityRequest, response: history_pb2.ActivityResponse
+) -> list[int]:
+    """The last commit_ts before each column, and of the last one; notes both ends in time."""
+    names = request.namespace, request.agent_id
+    scope = LabelScope(*names)
+    last = view.commit_ts
+    if request.HasField("end"):
+        last = points.range_end(request.end, view, scope)
+    first, latest = view.activity.ends(*names, last)
+    if not latest:
+        return []
+    if request.HasField("start"):
+        first = points.range_start(request.start, view, scope)
+    if not request.HasField("end"):
+        last = latest
+    begin, end = view.event(min(first, view.commit_ts)), view.event(max(last, 1))
+    if begin is None or end is None or first > last + 1:
+        return []
+    # For times that were asked about, the columns are those times, whatever was committed then.
+    start_us = request.start.time_us or begin.committed_at_us
+    end_us = max(request.end.time_us or end.committed_at_us, start_us)
+    response.start_us, response.end_us = start_us, end_us
+    width_us, count = end_us - start_us, request.columns
+    inner = [view.resolve_time(start_us + width_us * one // count) for one in range(1, count)]
+    return [first - 1, *(min(max(one, first - 1), last) for one in inner), last]
+
+
+def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:
+    newest = view.commit_ts + 1
+    return min(before or newest, newest), min(limit or _LIMIT_DEFAULT, _LIMIT_MAX)
+
+
+def _seen_runs(
+    found: Iterator[ActiveRun | NextPage | None], sees: Callable[[str], bool], limit: int
+) -> Iterator[ActiveRun | NextPage | None]:
+    """The first `limit` runs that wrote to an agent whom the caller may read."""
+    for row in found:
+        if row is None or isinstance(row, NextPage):
+            yield row
+        elif not any(map(sees, row.agents)):
+            yield None
+        else:
+            yield row
+            limit -= 1
+            if not limit:
+                yield NextPage(row.last.commit_ts)
+                return
+
+
+def _fill_agent(message: history_pb2.RecentAgent, row: ActiveAgent) -> None:
+    message.agent_id = row.agent_id
+    state.fill_event(message.last, row.last)
+    message.agents, message.is_live, message.events = row.agents, row.is_live, row.events
+    message.first_commit_ts, message.parent_id = row.first_commit_ts, row.parent_id
+
+
+def _fill_run(
+    message: history_pb2.RecentRun, row: ActiveRun, namespace: str, caller: Caller
+) -> None:
+    message.run_id = row.run_id
+    for shown, event in ((message.first, row.first), (message.last, row.last)):
+        state.fill_event(shown, event)
+        if not any(caller.sees(one.namespace, one.agent_id) for one in event.body.operations):
+            hide_maker(shown)
+    message.agents.extend([agent for agent in row.agents if caller.sees(namespace, agent)])
+
+
+def _agent_bytes(row: Any) -> int:
+    return 0 if isinstance(row, NextPage) else state.event_size_bytes(row.last)
+
+
+def _run_bytes(row: Any) -> int:
+    if isinstance(row, NextPage):
+        return 0
+    return sum(map(len, row.agents)) + 2 * state.event_size_bytes(row.last)

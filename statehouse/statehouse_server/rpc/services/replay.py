@@ -1,0 +1,231 @@
+"""Answers Replay: a range of events, then, for a follower, each new one."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import limits, validation
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.system_records import access
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.backpressure.scheduler import QUIET_S
+from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services.events import EventReader, EventScope
+from statehouse_server.rpc.services.point_reads import is_stale
+from statehouse_server.rpc.wire.events import replay_response
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from statehouse_proto.v2 import access_pb2, state_pb2
+
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import StateView
+    from statehouse_server.rpc.services.reads import Reads
+    from statehouse_server.rpc.services.watch import Followers
+
+_MARK_INTERVAL_S = 0.25
+"""How often a client hears of progress, at most, while the search finds nothing."""
+
+_COUNTED_AT_ONCE = 256
+
+
+class Replays:
+    """The replays of one node."""
+
+    def __init__(self, reads: Reads, followers: Followers) -> None:
+        self._reads = reads
+        self._followers = followers
+
+    async def replay(
+        self, request: state_pb2.ReplayRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        """Yields encoded ReplayResponses; the last one of a range names its end."""
+        scope, stale = _checked(request), is_stale(request.consistency)
+        if request.with_reads and caller.is_judged:
+            # Even if the caller may read everything now: that may change while it follows.
+            scope = replace(scope, caller=caller)
+        if request.follow and scope.agent_id is not None:
+            async for message in self._wait_for_agent(request, scope, stale):
+                yield message
+        view = await self._reads.open(request, request.start, request.end)
+        try:
+            start, end = _range(request, view)
+            if request.follow and not stale:
+                # A follower continues after its last event, which this cluster must have.
+                points.check_reached(start - 1, view)
+            if (
+                request.follow
+                and start > 1
+                and not view.lineage(request.namespace, request.agent_id)
+            ):
+                # In a fork, the reader may still be among the inherited events.
+                scope = replace(scope, follows=True)
+            if request.last:
+                async for found in self._start_of_last(scope, view, start, end, request.last):
+                    if found is None:
+                        yield replay_response([], start - 1)
+                    else:
+                        start = found
+            async for message in self._stretch(scope, view, start, end, request.limit):
+                yield message
+        finally:
+            view.close()
+        if not request.follow:
+            return
+        through = max(start - 1, end)
+        async for message in self._followers.follow(scope, through, applied=end, stale=stale):
+            yield message
+
+    async def replay_access(
+        self, request: access_pb2.ReplayAccessRequest
+    ) -> AsyncGenerator[bytes, None]:
+        """Every change of a user or a role, as `replay`."""
+        async with self._reads.view(request, request.start, request.end) as view:
+            start, end = _range(request, view)
+            scope = EventScope(access.NAMESPACE, access.AGENT)
+            async for message in self._stretch(scope, view, start, end, 0):
+                yield message
+
+    async def _wait_for_agent(
+        self, request: state_pb2.ReplayRequest, scope: EventScope, stale: bool
+    ) -> AsyncGenerator[bytes, None]:
+        """Returns once the agent has been written to: one that begins as a fork has a past to send.
+
+        Until then the client hears that it has got as far as where it wants to start.
+        """
+        names = request.namespace, request.agent_id
+        async with self._reads.view(request, request.start) as view:
+            if view.has_agent(*names):
+                return
+            start, end = _range(request, view)
+            if not stale:
+                points.check_reached(start - 1, view)
+        yield replay_response([], start - 1)
+        # The first write may lie outside the prefix.
+        news = self._followers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
+        async with aclosing(news):
+            async for _ in news:
+                with await self._reads.backend.view(stale=True) as view:
+                    if view.has_agent(*names):
+                        return
+                yield replay_response([], start - 1)
+
+    async def _start_of_last(
+        self, scope: EventScope, view: StateView, start: int, end: int, count: int
+    ) -> AsyncGenerator[int | None, None]:
+        """Yields where the last `count` events of the range start, if it has that many.
+
+        Yields None every half second before that.
+        """
+        turns, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
+        seen = 0
+        # A search may read many events for each that it finds; others find all that they read.
+        at_once = min(count, _COUNTED_AT_ONCE) if scope.is_indexed else _COUNTED_AT_ONCE
+        try:
+            while not await turns.resume():
+                yield None
+            quiet_at_s = now_s() + QUIET_S
+            for event in scope.events(view, start, end, at_once, newest_first=True):
+                seen += event is not None
+                if event is not None and seen == count:
+                    turns.pause()
+                    yield event.commit_ts
+                    return
+                if turns.has_time():
+                    continue
+                turns.pause()
+                if now_s() >= quiet_at_s:
+                    yield None
+                    quiet_at_s = now_s() + QUIET_S
+                while not await turns.resume():
+                    yield None
+        finally:
+            turns.pause()
+
+    async def _stretch(
+        self, scope: EventScope, view: StateView, start: int, end: int, limit: int
+    ) -> AsyncGenerator[bytes, None]:
+        """The events of [start, end], at most `limit`; names `end` at last if it got there."""
+        now_s = self._reads.pacer.now_s
+        reader = EventReader(scope, self._reads.pacer)
+        sent_at_s, sent_through, left = now_s(), -1, limit
+        # The first events come soon; later batches are larger, which costs less for each event.
+        at_once = limits.CHUNK_ROWS_MAX
+        while start <= end:
+            async for message in reader.batch(view, start, end, min(left or at_once, at_once)):
+                yield message
+                sent_at_s = now_s()
+            if reader.count:
+                sent_through = reader.through
+            elif now_s() - sent_at_s >= _MARK_INTERVAL_S:
+                yield replay_response([], reader.through)
+                sent_at_s, sent_through = now_s(), reader.through
+            if limit and reader.count == left:
+                return
+            left -= reader.count if limit else 0
+            start = reader.through + 1
+            at_once = min(2 * at_once, limits.READ_AHEAD_EVENTS_MAX)
+        if sent_through != end:
+            yield replay_response([], end)
+
+
+def _checked(request: state_pb2.ReplayRequest) -> EventScope:
+    if request.agent_id:
+        validation.check_scope(request.namespace, request.agent_id, request.prefix)
+    elif request.namespace:
+        validation.check_namespace(request.namespace)
+    if request.prefix:
+        validation.check_name(request.prefix, "prefix")
+    _check_filters(request)
+    if request.last and request.limit:
+        raise _invalid("last and limit exclude each other: leave out one")
+    return EventScope(
+        request.namespace or None,
+        request.agent_id or None,
+        request.prefix,
+        request.run_id,
+        request.caused_by,
+        request.with_proof,
+        request.proof_only,
+        request.with_reads,
+        request.with_before,
+        request.preview_bytes if request.HasField("preview_bytes") else None,
+        complete=request.HasField("start") and not request.what_is_left,
+    )
+
+
+def _check_filters(request: state_pb2.ReplayRequest) -> None:
+    if request.run_id and request.caused_by:
+        raise _invalid("run_id and caused_by exclude each other: leave out one")
+    if request.run_id and not request.namespace:
+        raise _invalid("a run's events need the namespace: name it")
+    if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
+        raise _invalid("a proof needs whole values: leave out preview_bytes")
+    narrowed = request.namespace or request.prefix or request.caused_by or request.last
+    if request.proof_only and (narrowed or request.follow):
+        raise _invalid(
+            "proof_only covers all events: leave out the namespace, the agent, prefix, run_id, "
+            "caused_by, last and follow"
+        )
+    if not request.follow:
+        return
+    if request.HasField("end") or request.limit:
+        raise _invalid("follow has no end: leave out end and limit")
+    if request.run_id or request.caused_by:
+        raise _invalid("run_id and caused_by cannot be followed: leave out follow")
+
+
+def _range(
+    request: state_pb2.ReplayRequest | access_pb2.ReplayAccessRequest, view: StateView
+) -> tuple[int, int]:
+    scope = points.LabelScope(getattr(request, "namespace", ""), getattr(request, "agent_id", ""))
+    start = points.range_start(request.start, view, scope) if request.HasField("start") else 1
+    end = points.range_end(request.end, view, scope) if request.HasField("end") else view.commit_ts
+    return start, end
+
+
+def _invalid(message: str) -> Failure:
+    return Failure(Reason.INVALID_ARGUMENT, message)

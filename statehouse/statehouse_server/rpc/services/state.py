@@ -1,0 +1,244 @@
+"""Implements statehouse.v2.StateService.
+
+Each read uses one view, and its response names the commit_ts of that view.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import feature_levels, system_records, validation
+from statehouse_server.core.keys import latest_key
+from statehouse_server.core.model import Submission
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.services import point_reads, queries
+from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services.queries import FoundRecord, page_of
+from statehouse_server.rpc.wire import commits, state
+from statehouse_server.rpc.wire.previews import cut_record, cut_rows
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterator
+
+    from statehouse_server.core.model import Record
+    from statehouse_server.core.query_results import AgentRow, HeldLease
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import Backend, StateView
+    from statehouse_server.rpc.services.reads import Reads
+    from statehouse_server.rpc.services.replay import Replays
+
+
+_WAIT_MS_MAX = 30_000
+"""Shorter than any call may last."""
+
+_ACTIONS_NEED_LEVELS = max(feature_levels.ACTION_LEVELS.values()) > feature_levels.LEVEL_MIN
+"""Whether plain transactions may need a later level than every cluster has."""
+
+
+class StateService:
+    """The service for state; the v1 gateway uses it, too."""
+
+    def __init__(self, reads: Reads, replays: Replays) -> None:
+        self._reads = reads
+        self.replay = replays.replay
+
+    async def commit(
+        self, request: state_pb2.CommitRequest, caller: Caller = ANYBODY
+    ) -> state_pb2.CommitResponse:
+        backend = self._reads.backend
+        committing = backend.commit(submission(request, backend, caller))
+        # Large commits wait in a queue whose bytes are bounded: none may wait here, too.
+        del request
+        committed = await committing
+        return commits.committed_to_wire(committed)
+
+    async def get(self, request: state_pb2.GetRequest) -> state_pb2.GetResponse:
+        point_reads.check_get(request)
+        async with self._reads.view(request, request.at) as view:
+            await self._reads.prove(view, request)
+            # Thousands may have waited for the same barrier.
+            await self._reads.pacer.room()
+            return point_reads.get(view, request, self._reads.now_us)
+
+    async def get_many(self, request: state_pb2.GetManyRequest) -> state_pb2.GetManyResponse:
+        point_reads.check_get_many(request)
+        async with self._reads.view(request, request.at) as view:
+            await self._reads.prove(view, request)
+            response = state_pb2.GetManyResponse()
+            await self._reads.fill_get_many(response, view, request)
+            return response
+
+    async def list_keys(self, request: state_pb2.ListKeysRequest) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, request.prefix)
+        validation.check_page(request.prefix, request.page.after)
+        async with self._reads.view(request, request.at) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+
+            def build(keys: list[str]) -> state_pb2.ListKeysResponse:
+                return state_pb2.ListKeysResponse(keys=keys, served_at=at, verified=verified)
+
+            page, verified = request.page, request.HasField("verified")
+            found = view.keys(*names, request.prefix, at, page.after, page.reverse)
+            read, rows = (view, request, [request]), page_of(found, page)
+            async for message in self._reads.stream_proven(*read, rows, len, build):
+                yield message
+
+    async def scan(self, request: state_pb2.ScanRequest) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, request.prefix)
+        validation.check_page(request.prefix, request.page.after)
+        async with self._reads.view(request, request.at) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+
+            def build(records: list[Record]) -> state_pb2.ScanResponse:
+                response = state_pb2.ScanResponse(served_at=at, verified=verified)
+                for record in records:
+                    state.fill_record(response.records.add(), record.key, record)
+                return response
+
+            page, verified = request.page, request.HasField("verified")
+            found = view.scan(*names, request.prefix, at, page.after, page.reverse)
+            rows = cut_rows(page_of(found, page), cut_record, request)
+            read = view, request, [request]
+            async for message in self._reads.stream_proven(*read, rows, _record_bytes, build):
+                yield message
+
+    async def read_many(self, request: state_pb2.ReadManyRequest) -> AsyncGenerator[bytes, None]:
+        queries.check(request.queries)
+        points = [query.at for query in request.queries]
+        async with self._reads.view(request, request.at, *points) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope("", ""))
+            moments = [self._moment(view, query, at) for query in request.queries]
+            told = moments if any(query.HasField("at") for query in request.queries) else ()
+
+            def build(answers: list[FoundRecord]) -> state_pb2.ReadManyResponse:
+                response = state_pb2.ReadManyResponse(served_at=at, moments=told, verified=verified)
+                for query, key, record in answers:
+                    state.fill_record(response.answers.add(query=query).record, key, record)
+                return response
+
+            verified = request.HasField("verified")
+            rows = cut_rows(
+                queries.answers(view, request.queries, moments), FoundRecord.cut, request
+            )
+            read = view, request, request.queries
+            async for message in self._reads.stream_proven(
+                *read, rows, FoundRecord.size_bytes, build
+            ):
+                yield message
+
+    def _moment(self, view: StateView, query: state_pb2.Query, default: int) -> int:
+        """The commit_ts that a query reads."""
+        if not query.HasField("at"):
+            return default
+        return self._reads.resolve(view, query, "at", LabelScope(query.namespace, query.agent_id))
+
+    async def list_agents(
+        self, request: state_pb2.ListAgentsRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_namespace(request.namespace)
+        if request.prefix:
+            validation.check_name(request.prefix, "prefix")
+        validation.check_page(request.prefix, request.page.after)
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[AgentRow]) -> state_pb2.ListAgentsResponse:
+                agents = [
+                    state_pb2.Agent(agent_id=row.agent_id, first_commit_ts=row.first_commit_ts)
+                    for row in rows
+                ]
+                return state_pb2.ListAgentsResponse(agents=agents, served_at=view.commit_ts)
+
+            page = request.page
+            listed = view.removed_agents if request.removed else view.agents
+            found: Iterator[AgentRow | None] = listed(
+                request.namespace, request.prefix, page.after, page.reverse
+            )
+            if not caller.sees(request.namespace, ""):
+                seen = partial(caller.sees, request.namespace)
+                found = (row if row is None or seen(row.agent_id) else None for row in found)
+            if request.live:
+                found = view.activity.live_agents(request.namespace, found)
+            rows = page_of(found, page)
+            async for message in self._reads.stream(rows, _agent_bytes, build):
+                yield message
+
+    async def list_leases(
+        self, request: state_pb2.ListLeasesRequest
+    ) -> AsyncGenerator[bytes, None]:
+        validation.check_namespace(request.namespace)
+        if request.agent_id:
+            validation.check_name(request.agent_id, "agent_id")
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[HeldLease]) -> state_pb2.ListLeasesResponse:
+                leases = [state_pb2.Lease(**structs.asdict(row)) for row in rows]
+                return state_pb2.ListLeasesResponse(leases=leases, served_at=view.commit_ts)
+
+            rows = view.leases(request.namespace, request.agent_id)
+            async for message in self._reads.stream(rows, _lease_bytes, build):
+                yield message
+
+    async def wait_for_lease(
+        self, request: state_pb2.WaitForLeaseRequest
+    ) -> state_pb2.WaitForLeaseResponse:
+        names = request.namespace, request.agent_id
+        validation.check_scope(*names, request.name)
+        key = latest_key(*names, system_records.LEASE + request.name)
+        backend, wait_s = self._reads.backend, min(request.wait_ms, _WAIT_MS_MAX) / 1000
+        # Only a leader knows at once.
+        (await backend.view(stale=False)).close()
+        ended = await backend.wait_for_lease(key, wait_s)
+        return state_pb2.WaitForLeaseResponse(ended=ended)
+
+    async def list_namespaces(
+        self, request: state_pb2.ListNamespacesRequest, caller: Caller = ANYBODY
+    ) -> AsyncGenerator[bytes, None]:
+        async with self._reads.view(request) as view:
+
+            def build(names: list[str]) -> state_pb2.ListNamespacesResponse:
+                return state_pb2.ListNamespacesResponse(namespaces=names, served_at=view.commit_ts)
+
+            seen = filter(caller.sees_any_of, view.namespaces())
+            async for message in self._reads.stream(seen, len, build):
+                yield message
+
+
+def submission(
+    request: state_pb2.CommitRequest, backend: Backend, caller: Caller = ANYBODY
+) -> Submission:
+    """The submission for a request.
+
+    Refuses transactions that are invalid or too new, and what the caller may not do.
+    """
+    if caller.is_judged:
+        # First: to refuse what is invalid costs nearly as much as to commit it.
+        caller.spend_commit(request)
+    transaction, marked = commits.transaction_from_wire(request)
+    encoded, op_id = validation.check_transaction(transaction, marked), request.op_id
+    if marked or _ACTIONS_NEED_LEVELS:
+        level = feature_levels.needed_by(transaction)
+        if level > feature_levels.LEVEL_MIN:
+            backend.require_level(level)
+    if caller.is_judged:
+        caller.judge(transaction)
+    return Submission(
+        op_id.born_at, op_id.acknowledged_through, encoded, caller.user, read_at=request.read_at
+    )
+
+
+def _record_bytes(record: Record) -> int:
+    return len(record.key) + len(record.value)
+
+
+def _lease_bytes(row: HeldLease) -> int:
+    return len(row.agent_id) + len(row.name) + len(row.holder)
+
+
+def _agent_bytes(row: AgentRow) -> int:
+    return len(row.agent_id)

@@ -1,0 +1,275 @@
+"""Routes native calls to the leader: this node or another one.
+
+Only calls that are safe to repeat come here: reads, and commits with an op id. A commit without a
+response is repeated under the same op id. If no attempt gets a response in time, the commit fails
+with OUTCOME_UNKNOWN, never with a definite refusal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from statehouse_proto.services import STATE_SERVICE, methods
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.requirements import NEEDS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+    from typing import Any
+
+    from google.protobuf.message import Message
+    from statehouse_proto.services import Method
+
+    from statehouse_server.rpc.auth.authorization import Caller
+    from statehouse_server.rpc.backend import Backend
+    from statehouse_server.rpc.channels import Channels
+    from statehouse_server.rpc.services.state import StateService
+
+
+Result = TypeVar("Result")
+
+_GIVE_UP_S = 10.0
+"""How long a call keeps trying."""
+
+_ATTEMPT_S = 2.5
+"""Time-out of one attempt: a suspended process keeps its connections open."""
+
+_PAUSES_S = (0.02, 0.05, 0.1, 0.2)
+"""Pauses between attempts; the last one repeats."""
+
+_RETRYABLE = frozenset(
+    {
+        Reason.NOT_LEADER,
+        Reason.NO_LEADER,
+        Reason.NOT_READY,
+        Reason.OVERLOADED,
+        Reason.SHUTTING_DOWN,
+        Reason.REMOVED,
+        Reason.DEADLINE_EXCEEDED,
+        Reason.OUTCOME_UNKNOWN,
+    }
+)
+"""Failures after which another attempt may succeed."""
+
+_AMBIGUOUS = frozenset({Reason.DEADLINE_EXCEEDED, Reason.OUTCOME_UNKNOWN, Reason.INTERNAL})
+"""Failures after which the other node may still have carried out the call."""
+
+_METHODS = methods(STATE_SERVICE)
+_RESPONSE_BYTES_MAX = limits.MESSAGE_BYTES_MAX - 64 * 1024
+
+
+class LeaderRoute:
+    """The native state service of the current leader."""
+
+    def __init__(self, backend: Backend, local: StateService, channels: Channels) -> None:
+        self._backend = backend
+        self._local = local
+        self._channels = channels
+
+    async def commit(
+        self, request: state_pb2.CommitRequest, caller: Caller = ANYBODY
+    ) -> state_pb2.CommitResponse:
+        unary = self._unary("Commit", partial(self._local.commit, caller=caller), request, caller)
+        response: state_pb2.CommitResponse = await unary
+        return response
+
+    async def get(
+        self, request: state_pb2.GetRequest, caller: Caller = ANYBODY
+    ) -> state_pb2.GetResponse:
+        response: state_pb2.GetResponse = await self._unary("Get", self._local.get, request, caller)
+        return response
+
+    async def last_commit_ts(self) -> int:
+        """The cluster's last commit_ts, or a later one."""
+        # Reading no keys is the cheapest linearizable read, and needs no right.
+        request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
+        unary = self._unary("GetMany", self._local.get_many, request, ANYBODY)
+        response: state_pb2.GetManyResponse = await unary
+        return response.served_at
+
+    async def keys(self, request: state_pb2.ListKeysRequest, caller: Caller = ANYBODY) -> list[str]:
+        pages = await self._collect("ListKeys", self._local.list_keys, request, caller)
+        return [key for page in pages for key in page.keys]
+
+    async def records(
+        self, request: state_pb2.ScanRequest, caller: Caller = ANYBODY
+    ) -> list[state_pb2.Record]:
+        pages = await self._collect("Scan", self._local.scan, request, caller)
+        return [record for page in pages for record in page.records]
+
+    async def _collect(
+        self,
+        name: str,
+        local: Callable[[Any], AsyncGenerator[bytes, None]],
+        request: Message,
+        caller: Caller,
+    ) -> list[Any]:
+        """All messages of a stream; refuses more than a v1 response can hold."""
+
+        async def collect() -> list[Any]:
+            pages, size_bytes = [], 0
+            async with aclosing(self._stream(name, local, request, caller)) as stream:
+                async for page in stream:
+                    pages.append(page)
+                    size_bytes += page.ByteSize()
+                    check_size(size_bytes)
+            return pages
+
+        pages: list[Any] = await repeated(collect)
+        return pages
+
+    async def events(
+        self,
+        request: state_pb2.ReplayRequest,
+        convert: Callable[[state_pb2.Event], Awaitable[Result]],
+        caller: Caller = ANYBODY,
+    ) -> AsyncGenerator[Result, None]:
+        """Yields the events of a range, converted, each once, across changes of the leader.
+
+        convert: may refuse an event for a while; it is read again then, and kept nowhere meanwhile.
+        """
+        rest = state_pb2.ReplayRequest()
+        rest.CopyFrom(request)
+        # Going on where a stream broke must not ask for what was trimmed before.
+        rest.what_is_left = not request.HasField("start")
+        if not rest.HasField("end"):
+            rest.end.commit_ts = await self.last_commit_ts()
+        retries = _Retries()
+        while True:
+            try:
+                async with aclosing(self._rest_of(rest, convert, caller)) as events:
+                    async for event in events:
+                        retries = _Retries()
+                        if event is not None:
+                            yield event
+                return
+            except Failure as failure:
+                # Its traceback would keep the page meanwhile.
+                await retries.after(failure.with_traceback(None))
+
+    async def _rest_of(
+        self,
+        rest: state_pb2.ReplayRequest,
+        convert: Callable[[state_pb2.Event], Awaitable[Result]],
+        caller: Caller,
+    ) -> AsyncGenerator[Result | None, None]:
+        """As `events`, but ends with a failure; None ends a page, and `rest` is what is left."""
+        async with aclosing(self._stream("Replay", self._local.replay, rest, caller)) as pages:
+            async for page in pages:
+                for event in page.events:
+                    yield await convert(event)
+                    rest.start.commit_ts = event.commit_ts + 1
+                rest.start.commit_ts = page.served_at + 1
+                yield None
+
+    async def _unary(
+        self,
+        name: str,
+        local: Callable[[Any], Awaitable[Message]],
+        request: Message,
+        caller: Caller,
+    ) -> Any:
+        method = _METHODS[name]
+
+        async def attempt() -> Message:
+            if self._backend.leads():
+                caller.require(NEEDS[method.path](request))
+                response = await local(request)
+                caller.recheck()
+                return response
+            address, credentials = self._leader_address(), caller.credentials()
+            answer: Message = await self._channels.unary(
+                address, method, request, timeout_s=_ATTEMPT_S, metadata=credentials
+            )
+            return answer
+
+        return await repeated(attempt, commits=name == "Commit")
+
+    async def _stream(
+        self,
+        name: str,
+        local: Callable[[Any], AsyncGenerator[bytes, None]],
+        request: Message,
+        caller: Caller,
+    ) -> AsyncGenerator[Any, None]:
+        method: Method = _METHODS[name]
+        if self._backend.leads():
+            caller.require(NEEDS[method.path](request))
+            async with aclosing(local(request)) as encoded:
+                async for message in encoded:
+                    caller.recheck()
+                    yield method.response.FromString(message)
+            return
+        address = self._leader_address()
+        remote = self._channels.stream(
+            address, method, request, silence_s=_ATTEMPT_S, metadata=caller.credentials()
+        )
+        async with aclosing(remote) as responses:
+            async for response in responses:
+                yield response
+
+    def _leader_address(self) -> str:
+        leader = self._backend.leader()
+        if leader is None:
+            raise Failure(Reason.NO_LEADER, "no leader is known here; try again")
+        return leader.address
+
+
+def check_size(size_bytes: int) -> None:
+    """Refuses a response that exceeds one message: v1 has no pages."""
+    if size_bytes > _RESPONSE_BYTES_MAX:
+        raise Failure(
+            Reason.TOO_LARGE,
+            f"the response exceeds {_RESPONSE_BYTES_MAX} bytes, and the v1 protocol has no pages; "
+            "ask for a narrower prefix, or use statehouse.v2",
+            limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
+        )
+
+
+class _Retries:
+    """Pauses between attempts, and gives up after 10 s."""
+
+    def __init__(self, *, commits: bool = False) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self._give_up_at_s = self._clock() + _GIVE_UP_S
+        self._attempts = 0
+        self._commits = commits
+        self._unknown = False
+
+    async def after(self, failure: Failure) -> None:
+        """Returns when the next attempt may start; raises the final failure if there is none."""
+        self._unknown = self._unknown or failure.reason in _AMBIGUOUS
+        pause_s = _PAUSES_S[min(self._attempts, len(_PAUSES_S) - 1)]
+        if failure.reason not in _RETRYABLE or self._clock() + pause_s >= self._give_up_at_s:
+            raise self._final(failure) from None
+        self._attempts += 1
+        await asyncio.sleep(pause_s)
+
+    def _final(self, failure: Failure) -> Failure:
+        if self._commits and self._unknown:
+            return Failure(
+                Reason.OUTCOME_UNKNOWN,
+                "no response came; it may or may not be committed: commit it again to learn "
+                f"which ({failure.message})",
+            )
+        if failure.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_LEADER):
+            return Failure(Reason.NO_LEADER, f"no leader answered; try again ({failure.message})")
+        return failure
+
+
+async def repeated(attempt: Callable[[], Awaitable[Any]], *, commits: bool = False) -> Any:
+    """Repeats `attempt` until it succeeds or its failure is final."""
+    retries = _Retries(commits=commits)
+    while True:
+        try:
+            return await attempt()
+        except Failure as failure:
+            # Its traceback would keep the response meanwhile.
+            await retries.after(failure.with_traceback(None))

@@ -1,0 +1,253 @@
+"""Keeps the open transactions of v1 clients, and the op ids under which the node commits them.
+
+The v1 protocol has no op ids, so the node acts as the client: it has an identity of its own and
+numbers its commits. The cluster drops an identity after an hour without commits; the node then
+creates a new one.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from statehouse_server.core.model import Operation
+
+
+@dataclass(slots=True)
+class Identity:
+    """A client id of the cluster; `born_at` is a commit_ts from before its first op id."""
+
+    client_id: bytes
+    born_at: int
+    _last: int = 0
+    _open: set[int] = field(default_factory=set)
+
+    def take(self) -> OpId:
+        """The next op id; release it once nobody will ask for its outcome again."""
+        self._last += 1
+        self._open.add(self._last)
+        return OpId(self, self._last)
+
+    def release(self, sequence: int) -> None:
+        self._open.discard(sequence)
+
+    def acknowledged_through(self) -> int:
+        """The highest sequence up to which all are released."""
+        return min(self._open) - 1 if self._open else self._last
+
+
+@dataclass(frozen=True, slots=True)
+class OpId:
+    """One commit's op id."""
+
+    identity: Identity
+    sequence: int
+
+    def release(self) -> None:
+        self.identity.release(self.sequence)
+
+
+_REMEMBERED_MAX = 4096
+"""Finished transactions whose outcome is remembered; the oldest are dropped first."""
+
+_OPERATION_OVERHEAD_BYTES = 64
+_CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
+
+
+@dataclass(slots=True)
+class _Share:
+    """What one client connection has staged."""
+
+    transactions: int = 0
+    size_bytes: int = 0
+
+
+@dataclass(slots=True)
+class Staged:
+    """One open transaction."""
+
+    txn_id: str
+    expires_at_s: float
+    share: _Share
+    operations: list[Operation] = field(default_factory=list)
+    bytes_staged: int = 0
+    op_id: OpId | None = None
+    """Set once its commit is sent: then it takes no more operations and cannot expire."""
+    outcome_unknown: bool = False
+    """Whether an attempt to commit it ended without an outcome."""
+
+
+class Staging:
+    """All v1 transactions of this node; for use on the event loop only."""
+
+    def __init__(self, on_swept: Callable[[Staged], None]) -> None:
+        self._on_swept = on_swept
+        self._open: dict[str, Staged] = {}
+        self._ended: OrderedDict[str, int | None] = OrderedDict()
+        """The commit_ts of each; None if it expired."""
+        self._bytes = 0
+        self._shares: dict[str, _Share] = {}
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    @property
+    def bytes_staged(self) -> int:
+        return self._bytes
+
+    def begin(self, timeout_ms: int, now_s: float, connection: str = "") -> str:
+        """Starts a transaction that expires after `timeout_ms`; returns its id."""
+        if timeout_ms > limits.STAGED_TIME_MS_MAX:
+            raise _too_large("staged_time_ms_max", limits.STAGED_TIME_MS_MAX, timeout_ms)
+        share = self._shares.get(connection) or _Share()
+        if self._is_full(share):
+            self.sweep(now_s)
+        if self._is_full(share):
+            raise Failure(
+                Reason.OVERLOADED,
+                f"{len(self._open)} transactions are open on this node, {share.transactions} of "
+                "this connection; commit or abort some, or try again later",
+            )
+        txn_id = str(uuid.uuid4())
+        self._open[txn_id] = Staged(txn_id, now_s + timeout_ms / 1000, share)
+        share.transactions += 1
+        self._shares[connection] = share
+        return txn_id
+
+    def _is_full(self, share: _Share) -> bool:
+        return (
+            len(self._open) >= limits.OPEN_TRANSACTIONS_MAX
+            or share.transactions >= limits.CONNECTION_TRANSACTIONS_MAX
+        )
+
+    def find(self, txn_id: str, now_s: float) -> Staged:
+        """The open transaction with this id; fails if it has expired or ended."""
+        staged = self._open.get(txn_id)
+        if staged is None:
+            raise self._not_open(txn_id)
+        # A transaction whose commit was sent cannot expire: it waits for the outcome.
+        if staged.op_id is None and now_s >= staged.expires_at_s:
+            self._end(staged, None)
+            raise self._not_open(txn_id)
+        return staged
+
+    def stage(self, txn_id: str, operation: Operation, now_s: float) -> None:
+        """Adds a validated operation."""
+        staged = self.find(txn_id, now_s)
+        if staged.op_id is not None:
+            raise Failure(
+                Reason.TRANSACTION_FINISHED,
+                f'Transaction "{txn_id}" is being committed and takes no more operations',
+            )
+        if len(staged.operations) >= limits.TRANSACTION_OPERATIONS_MAX:
+            most = limits.TRANSACTION_OPERATIONS_MAX
+            raise _too_large("transaction_operations_max", most, len(staged.operations) + 1)
+        size = _bytes_of(operation)
+        if staged.bytes_staged + size > limits.TRANSACTION_BYTES_MAX:
+            most = limits.TRANSACTION_BYTES_MAX
+            raise _too_large("transaction_bytes_max", most, staged.bytes_staged + size)
+        if not self._has_room(staged.share, size):
+            self.sweep(now_s)
+        if not self._has_room(staged.share, size):
+            raise Failure(
+                Reason.OVERLOADED,
+                f"the open transactions of this node hold {self._bytes} bytes, those of this "
+                f"connection {staged.share.size_bytes}; commit or abort some, or try again later",
+            )
+        staged.operations.append(operation)
+        staged.bytes_staged += size
+        staged.share.size_bytes += size
+        self._bytes += size
+
+    def _has_room(self, share: _Share, size_bytes: int) -> bool:
+        return (
+            self._bytes + size_bytes <= limits.STAGED_BYTES_MAX
+            and share.size_bytes + size_bytes <= limits.CONNECTION_STAGED_BYTES_MAX
+        )
+
+    def committed(self, staged: Staged, commit_ts: int) -> None:
+        """Ends a transaction and remembers its commit_ts for a while."""
+        self._end(staged, commit_ts)
+
+    def commit_ts_of(self, txn_id: str) -> int | None:
+        """The commit_ts of a transaction that ended, while it is remembered."""
+        return self._ended.get(txn_id)
+
+    def abort(self, txn_id: str) -> None:
+        """Drops an open transaction; ignores unknown and finished ones."""
+        staged = self._open.get(txn_id)
+        if staged is None:
+            return
+        if staged.op_id is not None:
+            raise Failure(
+                Reason.TRANSACTION_FINISHED,
+                f'Transaction "{txn_id}" is being committed and cannot be aborted; '
+                "commit it again to learn its outcome",
+            )
+        self._remove(staged)
+
+    def sweep(self, now_s: float) -> None:
+        """Drops expired transactions; one being committed has a minute more."""
+        expired = [staged for staged in self._open.values() if now_s >= _swept_at_s(staged)]
+        for staged in expired:
+            self._end(staged, None)
+            self._on_swept(staged)
+        self._shares = {name: one for name, one in self._shares.items() if one.transactions}
+
+    def _end(self, staged: Staged, commit_ts: int | None) -> None:
+        self._remove(staged)
+        self._ended[staged.txn_id] = commit_ts
+        if len(self._ended) > _REMEMBERED_MAX:
+            self._ended.popitem(last=False)
+
+    def _remove(self, staged: Staged) -> None:
+        if self._open.pop(staged.txn_id, None) is None:
+            return
+        self._bytes -= staged.bytes_staged
+        staged.share.size_bytes -= staged.bytes_staged
+        staged.share.transactions -= 1
+
+    def _not_open(self, txn_id: str) -> Failure:
+        shown = txn_id[:64]
+        if txn_id not in self._ended:
+            return Failure(
+                Reason.TRANSACTION_NOT_FOUND,
+                f'Transaction not found: "{shown}"; it ended, or was begun on another node: '
+                "begin a new one",
+            )
+        commit_ts = self._ended[txn_id]
+        if commit_ts is None:
+            return Failure(
+                Reason.TRANSACTION_EXPIRED,
+                f'Transaction expired: "{shown}"; begin a new one, with a longer timeout_ms',
+            )
+        return Failure(
+            Reason.TRANSACTION_FINISHED,
+            f'Transaction not found: "{shown}" was committed at {commit_ts} and is no longer '
+            "open; begin a new one",
+        )
+
+
+def _swept_at_s(staged: Staged) -> float:
+    return staged.expires_at_s + (0 if staged.op_id is None else _CALL_TIME_S_MAX)
+
+
+def _bytes_of(operation: Operation) -> int:
+    names = len(operation.namespace) + len(operation.agent_id) + len(operation.key)
+    return names + len(operation.value) + _OPERATION_OVERHEAD_BYTES
+
+
+def _too_large(name: str, maximum: int, actual: int) -> Failure:
+    return Failure(
+        Reason.TOO_LARGE,
+        f"{name} is {maximum}, this transaction needs {actual}",
+        limit=LimitExceeded(name, maximum, actual),
+    )

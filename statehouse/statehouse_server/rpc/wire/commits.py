@@ -1,0 +1,194 @@
+"""Converts requests to commit into transactions, and their answers into responses. Pure.
+
+It checks shapes and counts only; `core/validation.py` checks sizes, names and numbers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import limits
+from statehouse_server.core import system_records as core_marks
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.model import (
+    Expectation,
+    KeyRange,
+    Kind,
+    Metadata,
+    Operation,
+    Precondition,
+    Transaction,
+)
+from statehouse_server.rpc.wire import system_records
+
+if TYPE_CHECKING:
+    from statehouse_server.core.model import Committed
+
+_NO_METADATA = Metadata()
+_NONE_MARKED: frozenset[int] = frozenset()
+_TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
+
+
+def transaction_from_wire(
+    request: state_pb2.CommitRequest,
+) -> tuple[Transaction, frozenset[int]]:
+    """The transaction of a request, and the indexes of its operations that are marks."""
+    # Each access to a field costs every commit 0.1 us, so each happens once. Indexing a repeated
+    # field is cheaper than iterating over it.
+    op_id, expected, written = request.op_id, request.preconditions, request.operations
+    ranges = request.ranges
+    _check_counts(len(written), len(expected), len(ranges))
+    client_id, sequence = op_id.client_id, op_id.sequence
+    operations, marked = [], []
+    for index in range(len(written)):
+        operation, is_mark = _operation(index, written[index])
+        operations.append(operation)
+        if is_mark:
+            marked.append(index)
+    preconditions = []
+    if expected:
+        preconditions = [_precondition(index, sent) for index, sent in enumerate(expected)]
+    for index in marked:
+        precondition = _precondition_of_mark(index, written[index], operations[index])
+        if precondition is not None:
+            preconditions.append(precondition)
+    transaction = Transaction(
+        client_id,
+        sequence,
+        request.txn_id or f"{client_id.hex()}-{sequence}",
+        tuple(operations),
+        tuple(preconditions),
+        _metadata(request.metadata) if request.HasField("metadata") else _NO_METADATA,
+        tuple([_range(one) for one in ranges]) if ranges else (),
+    )
+    return transaction, frozenset(marked) if marked else _NONE_MARKED
+
+
+def _check_counts(operations: int, preconditions: int, ranges: int) -> None:
+    """Refuses too many parts before they are converted, which takes a while."""
+    if operations > limits.TRANSACTION_OPERATIONS_MAX:
+        raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX, operations)
+    if preconditions > limits.TRANSACTION_PRECONDITIONS_MAX:
+        raise _too_many("preconditions", limits.TRANSACTION_PRECONDITIONS_MAX, preconditions)
+    if ranges > limits.TRANSACTION_RANGES_MAX:
+        raise _too_many("ranges", limits.TRANSACTION_RANGES_MAX, ranges)
+
+
+def _too_many(parts: str, most: int, count: int) -> Failure:
+    limit = f"transaction_{parts}_max"
+    return Failure(
+        Reason.TOO_LARGE,
+        f"the number of {parts} is {count}, above {limit} = {most}; split the transaction",
+        limit=LimitExceeded(limit, most, count),
+    )
+
+
+def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, bool]:
+    """The operation, and whether it is a mark."""
+    value, is_mark = message.value, message.HasField("mark")
+    namespace, agent_id, key = message.namespace, message.agent_id, message.key
+    which = value.WhichOneof("kind")
+    if which == "json":
+        action, ttl_us = message.action, message.ttl_us
+        return Operation(namespace, agent_id, key, _JSON, value.json, action, ttl_us), is_mark
+    if which == "raw":
+        action, ttl_us = message.action, message.ttl_us
+        return Operation(namespace, agent_id, key, _BYTES, value.raw, action, ttl_us), is_mark
+    if is_mark:
+        if message.action or message.ttl_us:
+            raise Failure(
+                Reason.INVALID_ARGUMENT,
+                f"operations[{index}] sets a mark, which has no action and no ttl: leave them out",
+            )
+        return system_records.operation_from_wire(f"operations[{index}]", message), True
+    if not message.HasField("value"):
+        action, ttl_us = message.action, message.ttl_us
+        return Operation(namespace, agent_id, key, _TOMBSTONE, b"", action, ttl_us), False
+    raise Failure(
+        Reason.INVALID_ARGUMENT,
+        f"operations[{index}].value holds neither json nor raw; for a delete leave value out",
+    )
+
+
+def _precondition_of_mark(
+    index: int, message: state_pb2.Operation, operation: Operation
+) -> Precondition | None:
+    """The version that the mark must have beforehand, if the request names one."""
+    if message.HasField("value"):
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"operations[{index}] has a value and a mark; they are two operations",
+        )
+    return system_records.precondition_from_wire(f"operations[{index}]", message.mark, operation)
+
+
+def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
+    which = message.WhichOneof("expected")
+    if which == "version":
+        expectation, number = Expectation.VERSION, message.version
+    elif which == "unchanged_since":
+        expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
+    elif which == "absent" and message.absent:
+        expectation, number = Expectation.ABSENT, 0
+    elif which == "lease":
+        key = core_marks.LEASE + message.key
+        held = Expectation.HELD.value
+        return Precondition(message.namespace, message.agent_id, key, held, message.lease)
+    else:
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"preconditions[{index}] expects nothing; "
+            "set version, absent (to true), unchanged_since or lease",
+        )
+    if core_marks.is_mark(message.agent_id, message.key):
+        # Such a name is valid only if the transaction writes that mark, and then this is redundant.
+        raise Failure(
+            Reason.INVALID_ARGUMENT,
+            f"preconditions[{index}] names a key with a control character; leave it out",
+        )
+    return Precondition(message.namespace, message.agent_id, message.key, expectation.value, number)
+
+
+def _range(message: state_pb2.KeyRange) -> KeyRange:
+    return KeyRange(
+        message.namespace,
+        message.agent_id,
+        message.prefix,
+        message.after,
+        message.last,
+        message.reverse,
+        message.commit_ts,
+    )
+
+
+def _metadata(message: state_pb2.Metadata) -> Metadata:
+    return Metadata(
+        actor=message.actor,
+        reason=message.reason,
+        run_id=message.run_id,
+        tool_call_id=message.tool_call_id,
+        caused_by=tuple(message.caused_by),
+        extra=tuple(sorted(message.extra.items())),
+    )
+
+
+def committed_to_wire(committed: Committed) -> state_pb2.CommitResponse:
+    response = state_pb2.CommitResponse()
+    fill_committed(response, committed)
+    return response
+
+
+def fill_committed(response: state_pb2.CommitResponse, committed: Committed) -> None:
+    """Fills an empty response in place, which saves a copy."""
+    response.commit_ts = committed.commit_ts
+    response.committed_at_us = committed.committed_at_us
+    response.versions.extend(committed.versions)
+    for result in committed.results:
+        if result.key:
+            response.results.add(operation=result.place, key=result.key)
+        elif result.number is not None:
+            response.results.add(operation=result.place, sum=result.number)
+        elif result.skipped:
+            response.results.add(operation=result.place, skipped=True)

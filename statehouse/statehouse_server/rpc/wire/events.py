@@ -1,0 +1,124 @@
+"""Encodes replayed events directly to bytes, without message objects.
+
+Creating message objects took most of a replay's time. The bytes equal those of a message filled by
+`wire/state.py`; a test compares the two. Marks are rare and go through messages.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import state_pb2
+from statehouse_proto.varints import varint
+
+from statehouse_server.core import system_records
+from statehouse_server.core.codec import ERASED, HASH_BYTES, TRIMMED_VALUE
+from statehouse_server.core.model import Kind, Metadata, operation_with_value
+from statehouse_server.rpc.wire import state
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from statehouse_server.core.model import Event, EventOperationRow
+
+
+_NO_METADATA = Metadata()
+_TOMBSTONE = Kind.TOMBSTONE.value
+# A tag holds a field's number and type: 0 is a varint, 2 is bytes after their length.
+_HASH_TAGS = b"\x32" + varint(HASH_BYTES)
+_VALUE_TAGS = {Kind.JSON.value: b"\x0a", Kind.BYTES.value: b"\x12"}
+
+
+def replay_response(events: Sequence[bytes], served_at: int) -> bytes:
+    """Encodes a statehouse.v2.ReplayResponse from fields made by `event_field`."""
+    return b"".join((*events, b"\x10", varint(served_at)))
+
+
+def event_field(event: Event) -> bytes:
+    """Encodes an event as a field of a ReplayResponse."""
+    body, rows, values = event.body, event.rows, event.values
+    is_rare = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
+    if is_rare or event.erases_through or event.context is not None:
+        message = state_pb2.Event()
+        state.fill_event(message, event)
+        return _sized(b"\x0a", message.SerializeToString())
+    txn_id = body.txn_id.encode()
+    # Most events have one operation: checking for it is cheaper than joining a list.
+    is_single = len(rows) == 1
+    rest = _operation(rows[0], values[0]) if is_single else b"".join(map(_operation, rows, values))
+    if body.metadata != _NO_METADATA:
+        rest = _sized(b"\x22", _metadata(body.metadata)) + rest
+    if body.user:
+        rest += _sized(b"\x4a", body.user.encode())
+    encoded = b"\x08%b\x10%b\x1a%b%b%b%b%b" % (
+        _growing(body.commit_ts),
+        _moment(body.committed_at_us),
+        varint(len(txn_id)),
+        txn_id,
+        rest,
+        _HASH_TAGS,
+        event.hash,
+    )
+    if event.canonical:
+        encoded += _sized(b"\x3a", event.previous_hash) + _sized(b"\x42", event.canonical)
+    return _sized(b"\x0a", encoded)
+
+
+def _sized(tag: bytes, field: bytes) -> bytes:
+    """A field of bytes, after their length."""
+    return b"%b%b%b" % (tag, varint(len(field)), field)
+
+
+def _growing(number: int) -> bytes:
+    """Encodes as `varint`, faster for numbers that grow slowly from event to event."""
+    if number < len(_LOW_BYTES):
+        return varint(number)
+    return _LOW_BYTES[number & 0x3FFF] + _high_bytes(number >> 14)
+
+
+_LOW_BYTES = tuple([bytes((low & 0x7F | 0x80, low >> 7 | 0x80)) for low in range(1 << 14)])
+_high_bytes = lru_cache(maxsize=256)(_growing)
+# All commits of one log entry have the same time.
+_moment = lru_cache(maxsize=16)(varint)
+
+
+def _operation(row: EventOperationRow, value: bytes) -> bytes:
+    """Encodes an operation as a field of an event."""
+    names = _names(row.namespace, row.agent_id, row.key)
+    if not names or value is ERASED or value is TRIMMED_VALUE:
+        message = state_pb2.EventOperation()
+        state.fill_event_operation(message, operation_with_value(row, value))
+        return _sized(b"\x2a", message.SerializeToString())
+    version = varint(row.version)
+    tags = b"" if row.kind == _TOMBSTONE else _value_tags(row.kind, len(value))
+    size = varint(len(names) + len(version) + len(tags) + len(value))
+    return b"\x2a%b%b%b%b%b" % (size, names, version, tags, value)
+
+
+# A replay repeats few names, and its values have similar sizes: both caches hit often.
+@lru_cache(maxsize=1024)
+def _names(namespace: str, agent_id: str, key: str) -> bytes:
+    """Encodes an operation up to its version; empty for a mark."""
+    if system_records.is_mark(agent_id, key):
+        return b""
+    parts: list[bytes] = []
+    for tag, name in ((b"\x0a", namespace), (b"\x12", agent_id), (b"\x1a", key)):
+        encoded = name.encode()
+        parts += (tag, varint(len(encoded)), encoded)
+    return b"".join((*parts, b"\x20"))
+
+
+@lru_cache(maxsize=1024)
+def _value_tags(kind: int, size_bytes: int) -> bytes:
+    """Encodes the tags and lengths before a value of this size."""
+    size = varint(size_bytes)
+    whole = varint(1 + len(size) + size_bytes)
+    return b"".join((b"\x2a", whole, _VALUE_TAGS[kind], size))
+
+
+@lru_cache(maxsize=64)
+def _metadata(metadata: Metadata) -> bytes:
+    """Encodes metadata; most transactions of an agent share theirs."""
+    message = state.metadata_to_wire(metadata)
+    return b"" if message is None else message.SerializeToString()

@@ -1,0 +1,148 @@
+"""Converts rows of history into statehouse.v2 messages. Pure.
+
+The `*_bytes` functions give a row's approximate size, by which streams are cut into messages.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import history_pb2
+
+from statehouse_server.rpc.wire import state
+
+if TYPE_CHECKING:
+    from statehouse_server.core.model import Record
+    from statehouse_server.core.query_results import (
+        CursorRow,
+        DiffRow,
+        ExplainedCommit,
+        FieldBlame,
+        ForkRow,
+        KeyBlame,
+        LabelRow,
+        VerifyRow,
+        VersionRow,
+    )
+
+
+def version_to_wire(row: VersionRow) -> history_pb2.VersionedRecord:
+    return history_pb2.VersionedRecord(
+        record=state.record_to_wire(row.record.key, row.record),
+        txn_id=row.txn_id,
+        metadata=state.metadata_to_wire(row.metadata),
+        agent_id=row.agent_id,
+    )
+
+
+def version_bytes(row: VersionRow) -> int:
+    names = len(row.txn_id) + len(row.agent_id)
+    return _record_bytes(row.record) + names + state.metadata_bytes(row.metadata)
+
+
+def key_blame_to_wire(row: KeyBlame) -> history_pb2.KeyBlame:
+    return history_pb2.KeyBlame(
+        last=version_to_wire(row.last), fields=[_field_blame(field) for field in row.fields]
+    )
+
+
+def _field_blame(field: FieldBlame) -> history_pb2.FieldBlame:
+    return history_pb2.FieldBlame(
+        field=field.field,
+        version=field.version,
+        commit_ts=field.commit_ts,
+        committed_at_us=field.committed_at_us,
+        txn_id=field.txn_id,
+        metadata=state.metadata_to_wire(field.metadata),
+        agent_id=field.agent_id,
+    )
+
+
+def key_blame_bytes(row: KeyBlame) -> int:
+    fields = [
+        len(field.field)
+        + len(field.txn_id)
+        + len(field.agent_id)
+        + state.metadata_bytes(field.metadata)
+        for field in row.fields
+    ]
+    return version_bytes(row.last) + sum(fields)
+
+
+def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
+    message = history_pb2.ExplainedCommit(
+        reads=[state.read_to_wire(read) for read in row.reads],
+        distance=row.distance,
+        ranges=[state.range_to_wire(one) for one in row.event.body.ranges],
+    )
+    state.fill_event(message.event, row.event)
+    return message
+
+
+def explained_bytes(row: ExplainedCommit) -> int:
+    reads = [len(read.namespace) + len(read.agent_id) + len(read.key) for read in row.reads]
+    return state.event_size_bytes(row.event) + sum(reads)
+
+
+def diff_to_wire(row: DiffRow) -> history_pb2.KeyDiff:
+    return history_pb2.KeyDiff(
+        key=row.key,
+        a=state.record_to_wire(row.key, row.a),
+        b=state.record_to_wire(row.key, row.b),
+    )
+
+
+def diff_bytes(row: DiffRow) -> int:
+    return len(row.key) + sum([_record_bytes(side) for side in (row.a, row.b) if side is not None])
+
+
+def label_to_wire(row: LabelRow) -> history_pb2.Label:
+    return history_pb2.Label(
+        name=row.name,
+        commit_ts=row.commit_ts,
+        version=row.version,
+        set_at=row.set_at,
+        set_at_us=row.set_at_us,
+    )
+
+
+def fork_to_wire(row: ForkRow) -> history_pb2.ForkPoint:
+    return history_pb2.ForkPoint(
+        agent_id=row.agent_id,
+        parent_id=row.parent_id,
+        commit_ts=row.commit_ts,
+        forked_at=row.forked_at,
+    )
+
+
+def cursor_to_wire(name: str, row: CursorRow | None) -> history_pb2.Cursor:
+    """A cursor that was never set (None) has version 0; a deleted one keeps only its version."""
+    if row is None:
+        return history_pb2.Cursor(name=name)
+    if not row.exists:
+        return history_pb2.Cursor(name=name, version=row.version)
+    return history_pb2.Cursor(
+        name=name,
+        through=row.through,
+        agent_id=row.agent_id,
+        prefix=row.prefix,
+        set_at=row.set_at,
+        version=row.version,
+        exists=True,
+    )
+
+
+def verified_to_wire(row: VerifyRow) -> history_pb2.VerifyResponse:
+    return history_pb2.VerifyResponse(
+        events=row.events,
+        through=row.through,
+        chain_hash=row.chain_hash,
+        bad_commit_ts=row.bad_commit_ts,
+        fault=row.fault,
+        finished=row.finished,
+        trimmed=row.trimmed,
+    )
+
+
+def _record_bytes(record: Record) -> int:
+    return len(record.key) + len(record.value)

@@ -1,0 +1,179 @@
+"""Converts failures to gRPC codes and error details, and back."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import grpc
+from statehouse_proto.v2 import common_pb2
+
+from statehouse_server.core.errors import Denied, Failure, LeaderHint, LimitExceeded, Reason
+from statehouse_server.core.model import Conflict, Expectation, Precondition
+from statehouse_server.rpc.wire import system_records
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+
+DETAILS_KEY = "statehouse-error-bin"
+
+# gRPC clients may drop a call whose headers exceed 8 KiB. There, text takes up to three times its
+# size and details a third more. Conflicts beyond the limit are left out, except the first.
+_DETAILS_BYTES_MAX = 3584
+_TEXT_BYTES_MAX = 512
+_RETRY_AFTER_MS_MAX = 2**32 - 1
+
+_Code = grpc.StatusCode
+
+CODES: Mapping[Reason, grpc.StatusCode] = {
+    Reason.INVALID_ARGUMENT: _Code.INVALID_ARGUMENT,
+    Reason.TOO_LARGE: _Code.INVALID_ARGUMENT,
+    Reason.NOT_LEADER: _Code.FAILED_PRECONDITION,
+    Reason.NO_LEADER: _Code.UNAVAILABLE,
+    Reason.CONFLICT: _Code.ABORTED,
+    Reason.OP_ID_REUSED: _Code.INVALID_ARGUMENT,
+    Reason.OP_ID_EXPIRED: _Code.FAILED_PRECONDITION,
+    Reason.OUTCOME_UNKNOWN: _Code.UNAVAILABLE,
+    Reason.OVERLOADED: _Code.RESOURCE_EXHAUSTED,
+    Reason.FUTURE_POINT: _Code.OUT_OF_RANGE,
+    Reason.STORAGE_FULL: _Code.RESOURCE_EXHAUSTED,
+    Reason.SHUTTING_DOWN: _Code.UNAVAILABLE,
+    Reason.REMOVED: _Code.FAILED_PRECONDITION,
+    Reason.MEMBERSHIP_BUSY: _Code.FAILED_PRECONDITION,
+    Reason.MEMBERSHIP_REFUSED: _Code.FAILED_PRECONDITION,
+    Reason.TRANSACTION_NOT_FOUND: _Code.NOT_FOUND,
+    Reason.TRANSACTION_EXPIRED: _Code.DEADLINE_EXCEEDED,
+    Reason.TRANSACTION_FINISHED: _Code.FAILED_PRECONDITION,
+    Reason.DEADLINE_EXCEEDED: _Code.DEADLINE_EXCEEDED,
+    Reason.INTERNAL: _Code.INTERNAL,
+    Reason.NOT_READY: _Code.UNAVAILABLE,
+    Reason.LABEL_NOT_FOUND: _Code.NOT_FOUND,
+    Reason.AGENT_NOT_FOUND: _Code.NOT_FOUND,
+    Reason.AGENT_EXISTS: _Code.ALREADY_EXISTS,
+    Reason.BEFORE_BEGINNING: _Code.OUT_OF_RANGE,
+    Reason.NOT_A_NUMBER: _Code.FAILED_PRECONDITION,
+    Reason.LEASE_HELD: _Code.ALREADY_EXISTS,
+    Reason.LEASE_LOST: _Code.FAILED_PRECONDITION,
+    Reason.STALE_OWNER: _Code.FAILED_PRECONDITION,
+    Reason.UPGRADE_NEEDED: _Code.FAILED_PRECONDITION,
+    Reason.TRIMMED: _Code.OUT_OF_RANGE,
+    Reason.REWRITTEN: _Code.DATA_LOSS,
+    Reason.NOT_AUTHENTICATED: _Code.UNAUTHENTICATED,
+    Reason.NOT_PERMITTED: _Code.PERMISSION_DENIED,
+}
+"""Each reason's gRPC code; never UNKNOWN."""
+
+
+def text_of(failure: Failure) -> str:
+    """The message, cut to fit into a header."""
+    # A quoted name may contain a lone surrogate, which cannot be encoded.
+    text = failure.message.encode("utf-8", "replace")
+    if len(text) > _TEXT_BYTES_MAX:
+        text = text[: _TEXT_BYTES_MAX - 3] + b"..."
+    return text.decode("utf-8", "ignore")
+
+
+def details_of(failure: Failure) -> bytes:
+    """Serialized statehouse.v2.ErrorDetails, the value of `DETAILS_KEY`."""
+    return details_message(failure).SerializeToString()
+
+
+def details_message(failure: Failure) -> common_pb2.ErrorDetails:
+    """The details that accompany the gRPC code."""
+    details = common_pb2.ErrorDetails(
+        message=text_of(failure),
+        earliest=failure.earliest,
+        retry_after_ms=min(failure.retry_after_ms, _RETRY_AFTER_MS_MAX),
+    )
+    details.reason = common_pb2.Reason.ValueType(failure.reason)
+    if failure.leader is not None:
+        hint = failure.leader
+        details.leader.CopyFrom(
+            common_pb2.LeaderHint(name=hint.name, address=hint.address, term=hint.term)
+        )
+    if failure.limit is not None:
+        limit = failure.limit
+        details.limit.CopyFrom(
+            common_pb2.LimitExceeded(name=limit.name, maximum=limit.maximum, actual=limit.actual)
+        )
+    if failure.denied is not None:
+        facts = failure.denied
+        details.denied.CopyFrom(
+            common_pb2.Denied(user=facts.user, verb=facts.verb, scope=facts.scope)
+        )
+    _add_conflicts(details, failure.conflicts)
+    return details
+
+
+def _add_conflicts(details: common_pb2.ErrorDetails, conflicts: Iterable[object]) -> None:
+    size = details.ByteSize()
+    for conflict in conflicts:
+        if not isinstance(conflict, Conflict):
+            continue
+        message = _conflict_to_wire(conflict)
+        size += message.ByteSize() + 4
+        if size > _DETAILS_BYTES_MAX and details.conflicts:
+            break
+        details.conflicts.append(message)
+
+
+def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
+    expected = conflict.precondition
+    agent_id, key = system_records.names_to_wire(expected.agent_id, expected.key)
+    message = common_pb2.Conflict(
+        namespace=expected.namespace,
+        agent_id=agent_id,
+        key=key,
+        actual_version=conflict.actual_version,
+        actual_commit_ts=conflict.actual_commit_ts,
+        actual_exists=conflict.actual_exists,
+        holds=conflict.holds,
+    )
+    if expected.expectation == Expectation.VERSION:
+        message.version = expected.number
+    elif expected.expectation == Expectation.ABSENT:
+        message.absent = True
+    else:
+        message.unchanged_since = expected.number
+    return message
+
+
+def failure_from_wire(code: grpc.StatusCode, text: str, details: bytes | None) -> Failure | None:
+    """The failure another node sent; None if the details are missing or not ours."""
+    if details is None:
+        return None
+    try:
+        sent = common_pb2.ErrorDetails.FromString(details)
+        reason = Reason(sent.reason)
+    except Exception:  # protobuf raises several types for invalid bytes
+        return None
+    leader = sent.leader if sent.HasField("leader") else None
+    limit = sent.limit if sent.HasField("limit") else None
+    denied = sent.denied if sent.HasField("denied") else None
+    return Failure(
+        reason,
+        sent.message or text or code.name,
+        leader=None if leader is None else LeaderHint(leader.name, leader.address, leader.term),
+        limit=None if limit is None else LimitExceeded(limit.name, limit.maximum, limit.actual),
+        conflicts=tuple(_conflict_from_wire(conflict) for conflict in sent.conflicts),
+        earliest=sent.earliest,
+        denied=None if denied is None else Denied(denied.user, denied.verb, denied.scope),
+        retry_after_ms=sent.retry_after_ms,
+    )
+
+
+def _conflict_from_wire(message: common_pb2.Conflict) -> Conflict:
+    expected = message.WhichOneof("expected")
+    if expected == "version":
+        expectation, number = Expectation.VERSION, message.version
+    elif expected == "unchanged_since":
+        expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
+    else:
+        expectation, number = Expectation.ABSENT, 0
+    return Conflict(
+        Precondition(message.namespace, message.agent_id, message.key, expectation, number),
+        message.actual_version,
+        message.actual_commit_ts,
+        message.actual_exists,
+        message.holds,
+    )

@@ -1,0 +1,188 @@
+"""Converts marks: what is recorded beside the keys that clients name. Pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import system_records
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Action, Expectation, Kind, Operation, Precondition
+from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
+from statehouse_server.core.system_records.access import (
+    NAMESPACE,
+    NO_QUOTA,
+    Ban,
+    Grant,
+    Quota,
+    Role,
+    Token,
+    User,
+)
+
+if TYPE_CHECKING:
+    from statehouse_server.core.model import EventOperation
+    from statehouse_server.core.system_records import Mark
+
+
+def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
+    """The operation that stores a mark; errors call the message `field`."""
+    if message.key:
+        raise _invalid(f"{field}.key is {message.key!r}, but a mark has no key: leave it empty")
+    which = message.mark.WhichOneof("mark")
+    if which is None:
+        raise _invalid(f"{field}.mark is empty; say what to set")
+    if which in ("user", "role", "ban"):
+        if message.namespace or message.agent_id:
+            raise _invalid(f"{field} names a namespace or an agent, but a {which} belongs to none")
+    elif which in ("cursor", "rule"):
+        if message.agent_id:
+            raise _invalid(
+                f"{field}.agent_id is {message.agent_id!r}, but a {which} belongs to its "
+                f"namespace: leave it empty, and say in mark.{which} which agents it is about"
+            )
+    elif not message.agent_id:
+        raise _invalid(f"{field}.agent_id is empty; name the agent that the {which} is for")
+    if which == "lease" and message.mark.lease.renew:
+        return _renewal(message)
+    return system_records.operation_of(message.namespace, message.agent_id, _mark(message.mark))
+
+
+def _renewal(message: state_pb2.Operation) -> Operation:
+    lease = message.mark.lease
+    token = str(lease.renew).encode()
+    key, json, renew = system_records.LEASE + lease.name, Kind.JSON.value, Action.RENEW.value
+    return Operation(message.namespace, message.agent_id, key, json, token, renew)
+
+
+def precondition_from_wire(
+    field: str, message: state_pb2.Mark, recorded: Operation
+) -> Precondition | None:
+    """The version a mark must have beforehand; None: any."""
+    if message.if_version_given:
+        return Precondition(
+            recorded.namespace,
+            recorded.agent_id,
+            recorded.key,
+            Expectation.VERSION.value,
+            message.if_version,
+        )
+    if message.if_version:
+        raise _invalid(f"{field}.mark.if_version is set; it counts with if_version_given only")
+    return None
+
+
+def _mark(message: state_pb2.Mark) -> Mark:
+    if message.HasField("label"):
+        return Label(message.label.name, message.label.commit_ts)
+    if message.HasField("fork"):
+        return Fork(message.fork.parent_id, message.fork.commit_ts)
+    if message.HasField("erasure"):
+        if message.erasure.through:
+            raise _invalid("mark.erasure.through is only set in replays; use before instead")
+        return Erasure(message.erasure.key, message.erasure.prefix, message.erasure.before)
+    if message.HasField("removal"):
+        return Removal()
+    if message.HasField("lease"):
+        return Lease(message.lease.name, message.lease.holder, message.lease.ttl_us)
+    if message.HasField("rule"):
+        return rule_from_wire(message.rule)
+    if message.HasField("user"):
+        user = message.user
+        tokens = [Token(one.token_id, one.digest, one.ends_at_us) for one in user.tokens]
+        return User(user.name, tuple(user.roles), tuple(tokens), user.deleted)
+    if message.HasField("ban"):
+        ban = message.ban
+        return Ban(ban.serial, ban.deleted, ban.owner, ban.began_before_s)
+    if message.HasField("role"):
+        role = message.role
+        grants = [
+            Grant(tuple(one.verbs), one.namespace, one.agents, one.exact) for one in role.grants
+        ]
+        quota = {name: getattr(role.quota, name) for name in Quota.__struct_fields__}
+        return Role(role.name, tuple(grants), role.deleted, Quota(**quota))
+    cursor = message.cursor
+    return Cursor(cursor.name, cursor.through, cursor.agent_id, cursor.prefix, cursor.deleted)
+
+
+def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation) -> None:
+    """Fills in the agent and the mark that an operation stored."""
+    if operation.namespace == NAMESPACE:
+        message.namespace = ""
+    mark = system_records.mark_of(
+        operation.agent_id, operation.key, operation.kind, operation.value
+    )
+    message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
+    message.mark.CopyFrom(_mark_to_wire(mark))
+
+
+def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
+    """Agent and key for messages without a field for marks, which describe a mark in words."""
+    if not system_records.is_mark(agent_id, key):
+        return agent_id, key
+    return "" if agent_id[:1] == system_records.PREFIX else agent_id, system_records.display_name(
+        agent_id, key
+    )
+
+
+def _mark_to_wire(mark: Mark) -> state_pb2.Mark:
+    if isinstance(mark, Label):
+        label = state_pb2.LabelMark(name=mark.name, commit_ts=mark.commit_ts)
+        return state_pb2.Mark(label=label)
+    if isinstance(mark, Fork):
+        fork = state_pb2.ForkMark(parent_id=mark.parent_id, commit_ts=mark.commit_ts)
+        return state_pb2.Mark(fork=fork)
+    if isinstance(mark, Erasure):
+        erasure = state_pb2.ErasureMark(key=mark.key, prefix=mark.prefix, before=mark.before)
+        return state_pb2.Mark(erasure=erasure)
+    if isinstance(mark, Removal):
+        return state_pb2.Mark(removal=state_pb2.RemovalMark())
+    if isinstance(mark, Lease):
+        lease = state_pb2.LeaseMark(name=mark.name, holder=mark.holder, ttl_us=mark.ttl_us)
+        return state_pb2.Mark(lease=lease)
+    if isinstance(mark, Rule):
+        return state_pb2.Mark(rule=rule_to_wire(mark))
+    if isinstance(mark, User):
+        return state_pb2.Mark(user=user_to_wire(mark))
+    if isinstance(mark, Ban):
+        return state_pb2.Mark(ban=ban_to_wire(mark))
+    if isinstance(mark, Role):
+        return state_pb2.Mark(role=role_to_wire(mark))
+    return state_pb2.Mark(
+        cursor=state_pb2.CursorMark(
+            name=mark.name,
+            through=mark.through,
+            deleted=mark.deleted,
+            agent_id=mark.agent_id,
+            prefix=mark.prefix,
+        )
+    )
+
+
+def rule_from_wire(rule: state_pb2.RuleMark) -> Rule:
+    return Rule(rule.agent_prefix, rule.key_prefix, rule.versions, rule.duration_us, rule.deleted)
+
+
+def rule_to_wire(rule: Rule) -> state_pb2.RuleMark:
+    return state_pb2.RuleMark(**structs.asdict(rule))
+
+
+def user_to_wire(user: User) -> state_pb2.UserMark:
+    tokens = [state_pb2.AccessToken(**structs.asdict(token)) for token in user.tokens]
+    return state_pb2.UserMark(name=user.name, roles=user.roles, tokens=tokens, deleted=user.deleted)
+
+
+def role_to_wire(role: Role) -> state_pb2.RoleMark:
+    grants = [state_pb2.Grant(**structs.asdict(grant)) for grant in role.grants]
+    quota = None if role.quota == NO_QUOTA else state_pb2.Quota(**structs.asdict(role.quota))
+    return state_pb2.RoleMark(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
+
+
+def ban_to_wire(ban: Ban) -> state_pb2.BanMark:
+    return state_pb2.BanMark(**structs.asdict(ban))
+
+
+def _invalid(message: str) -> Failure:
+    return Failure(Reason.INVALID_ARGUMENT, message)

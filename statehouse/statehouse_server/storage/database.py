@@ -1,0 +1,427 @@
+"""Wraps one RocksDB: opens, writes in batches, reads, copies and closes it.
+
+Why these options. The journal of consensus rebuilds this database past its applied index, so writes
+need no sync of their own. After a power cut, the recovery mode point_in_time keeps the longest
+undamaged beginning of the write-ahead log: an earlier, complete state. Recovery writes it to new,
+synced files, so a log whose sync had failed harms nobody. All tables are flushed together
+(atomic_flush), so that none is ahead of another. directory.py refuses a state that is too early.
+Paranoid checks and checksums stay on: damage is an error, never wrong data.
+
+rocksdict raises bare Exceptions; they become StoreFailed, or StoreRefused at open. Its convenient
+iterators end silently on an error, so a raw iterator continues where they end, and its status is
+checked. The handles of tables must be dropped before the database; `release` does that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+from itertools import islice
+from threading import Lock
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rocksdict import (
+    AccessType,
+    BottommostLevelCompaction,
+    Checkpoint,
+    CompactOptions,
+    Rdict,
+    WriteBatch,
+)
+
+from statehouse_server.core.keys import Table
+from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
+from statehouse_server.storage import options
+from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from rocksdict import RdictIter
+
+    from statehouse_server.core.view import Delete, Put
+    from statehouse_server.storage.table_rows import Row
+
+# An event may take megabytes, so few are read together, and only one after a large one.
+_BATCH_ROWS = 6
+_SMALL_ROWS = 64
+_LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
+_LARGE_ROW_BYTES = 16 * 1024
+_PURGE_BYTES = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
+_FLUSHING = "rocksdb.num-immutable-mem-table"
+# The lines of the property rocksdb.sstables. `live_files` does not tell the table of a file.
+_LEVEL_LINE = re.compile(r"--- level (\d+) ---.*")
+_FILE_LINE = re.compile(r" (\d+):(\d+)\[.*?\]\['([0-9A-F]*)' .*? \.\. '([0-9A-F]*)' .*")
+
+
+WRITTEN_BY_READERS = "rocksdict-config.json"
+"""A file that rocksdict writes anew at every open, also of a database that is only read."""
+
+
+class TableFile(NamedTuple):
+    """An SST file of the current state, with its smallest and largest key."""
+
+    number: int
+    level: int
+    size_bytes: int
+    first: bytes
+    last: bytes
+
+
+class Database:
+    """An open database with a count of its users; the last one to release it closes it.
+
+    One thread writes, any thread reads. Reads and writes hold the interpreter's lock.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        create: bool = False,
+        read_only: bool = False,
+        add_tables: bool = False,
+        reserve_bytes: int = DISK_RESERVE_BYTES_MIN,
+    ) -> None:
+        """Opens or creates the database in `path`. Raises StoreRefused.
+
+        read_only: changes no file, not even leftovers that RocksDB would remove, and opens the META
+        and EVENTS tables only, which all formats have. add_tables: creates those that an earlier
+        format lacks. reserve_bytes: the disk space that a compaction can count on.
+        """
+        self.path = path
+        self.sizes = options.Sizes.within(reserve_bytes)
+        tables = (Table.META, Table.EVENTS) if read_only else tuple(Table)
+        try:
+            self._db = Rdict(
+                str(path),
+                options.database(create, create_tables=create or add_tables),
+                {table.name: options.table(table, self.sizes) for table in tables},
+                AccessType.read_only(False) if read_only else AccessType.read_write(),
+            )
+            self._tables = [self._db.get_column_family(t.name) for t in tables]
+            self._handles = [self._db.get_column_family_handle(t.name) for t in tables]
+        except Exception as error:
+            raise StoreRefused(
+                f"the database in {path} cannot be opened: {error}; {_opening_advice(path, error)}"
+            ) from error
+        self._users = 1
+        self._users_lock = Lock()
+        self._on_close: Callable[[], None] | None = None
+        self._on_failure: Callable[[StoreFailed], None] | None = None
+
+    # -- Lifecycle
+
+    def retain(self) -> None:
+        """Adds a user, who will release it."""
+        with self._users_lock:
+            if self._users == 0:
+                raise StoreFailed(f"the database in {self.path} is closed")
+            self._users += 1
+
+    def release(self) -> None:
+        """Removes a user; without users the database closes, but open iterators keep its files."""
+        with self._users_lock:
+            self._users -= 1
+            if self._users:
+                return
+        self._tables.clear()
+        self._handles.clear()
+        del self._db
+        if self._on_close is not None:
+            self._on_close()
+
+    def on_close(self, call: Callable[[], None]) -> None:
+        """Sets a function to call after the database has closed."""
+        self._on_close = call
+
+    def on_failure(self, call: Callable[[StoreFailed], None]) -> None:
+        """Sets a function to call with each failure before it is raised, on the same thread."""
+        self._on_failure = call
+
+    # -- Writing
+
+    def write(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
+        """Writes all rows atomically, without a sync."""
+        batch = WriteBatch(raw_mode=True)
+        put, delete, handles = batch.put, batch.delete, self._handles
+        try:
+            for table, key, value in puts:
+                put(key, value, handles[table])
+            for table, key in deletes:
+                delete(key, handles[table])
+            self._db.write(batch)
+        except Exception as error:
+            raise self._failed("write", error) from error
+
+    def sync(self) -> None:
+        """Makes all earlier writes durable."""
+        try:
+            # RocksDB's own sync holds the interpreter's lock: this leaves it little to do.
+            for log in self.path.glob("*.log"):
+                _write_out(log)
+            self._db.flush_wal(sync=True)
+        except Exception as error:
+            raise self._failed("sync", error) from error
+
+    def begin_flush(self) -> None:
+        """Starts to flush all tables in the background; `is_flushing` tells when it is done.
+
+        The tables are flushed one by one, so the log is synced first: after a power cut it brings
+        all of them to the same state.
+        """
+        self.sync()
+        try:
+            for table in self._tables:
+                table.flush(wait=False)
+        except Exception as error:
+            raise self._failed("write", error) from error
+
+    def flush(self) -> None:
+        """As `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
+        self.sync()
+        try:
+            for table in (self._db, *self._tables):
+                table.flush(wait=True)
+        except Exception as error:
+            raise self._failed("write", error) from error
+
+    def is_flushing(self) -> bool:
+        try:
+            return any(table.property_value(_FLUSHING) != "0" for table in self._tables)
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def checkpoint(self, directory: Path) -> None:
+        """Copies the current state to the new `directory`, mostly by hard links; does not sync."""
+        try:
+            Checkpoint(self._db).create_checkpoint(str(directory))
+        except Exception as error:
+            raise self._failed("copy", error) from error
+
+    # -- Files; compaction.py uses these
+
+    def compact_range(self, table: Table, first: bytes, last: bytes) -> None:
+        """Merges the files with keys in this range. Takes long, and does not report failure."""
+        how = CompactOptions()
+        how.set_exclusive_manual_compaction(True)
+        how.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        try:
+            self._tables[table].compact_range(first, last, how)
+        except Exception as error:
+            raise self._failed("compact", error) from error
+
+    def background_error_count(self) -> int:
+        """How many flushes and compactions have failed since the database was opened."""
+        return int(self._property(self._db, "background-errors"))
+
+    def base_level(self, table: Table) -> int:
+        """The level into which level 0 is compacted."""
+        return int(self._property(self._tables[table], "base-level"))
+
+    def table_files(self, table: Table) -> list[TableFile]:
+        files, level = [], 0
+        for line in self._property(self._tables[table], "sstables").splitlines():
+            if heading := _LEVEL_LINE.fullmatch(line):
+                level = int(heading[1])
+            elif file := _FILE_LINE.fullmatch(line):
+                first, last = bytes.fromhex(file[3]), bytes.fromhex(file[4])
+                files.append(TableFile(int(file[1]), level, int(file[2]), first, last))
+            else:
+                # An overlooked file could keep an erased value.
+                raise self._failed("read", ValueError("its list of files has an unknown format"))
+        return files
+
+    def wal_files(self) -> dict[Path, int]:
+        """The files of the write-ahead log that are not empty, with their sizes in bytes."""
+        return {path: size for path, size in self._file_sizes("*.log").items() if size}
+
+    def size_bytes(self) -> int:
+        """The size of all files, obsolete ones included."""
+        return sum(self._file_sizes("*").values())
+
+    def obsolete_files(self) -> set[Path]:
+        """SST files outside the current state: replaced but not deleted yet, or being written."""
+        found = set(self.path.glob("*.sst"))
+        try:
+            return found - {self.path / file["name"].strip("/") for file in self._db.live_files()}
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def purge_obsolete_files(self) -> None:
+        """Deletes the replaced files that no reader uses any more.
+
+        If a `get` was the last user of a file, RocksDB deletes it only after its next flush, which
+        an idle node never has. So this flushes a tombstone in the default table, which is unused.
+        """
+        if self._property(self._db, "obsolete-sst-files-size") == "0":
+            return
+        if shutil.disk_usage(self.path).free < _PURGE_BYTES:
+            return
+        try:
+            self._db.delete(b"")
+            self._db.flush(wait=True)
+        except Exception as error:
+            raise self._failed("write", error) from error
+
+    def _file_sizes(self, pattern: str) -> dict[Path, int]:
+        sizes = {}
+        for path in self.path.glob(pattern):
+            with contextlib.suppress(FileNotFoundError):  # RocksDB deleted it meanwhile.
+                sizes[path] = path.stat().st_size
+        return sizes
+
+    def _property(self, table: Rdict, name: str) -> str:
+        try:
+            value = table.property_value(f"rocksdb.{name}")
+        except Exception as error:
+            raise self._failed("read", error) from error
+        if value is None:
+            raise self._failed("read", LookupError(f"RocksDB has no property {name}"))
+        return value
+
+    # -- Reading
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        try:
+            row: bytes | None = self._tables[table].get(key)
+        except Exception as error:
+            raise self._failed("read", error) from error
+        return row
+
+    def get_many(
+        self, table: Table, keys: Iterable[bytes], backward: bool = False
+    ) -> Iterator[bytes | None]:
+        try:
+            rows = self._tables[table].iter()
+            step = rows.prev if backward else rows.next
+            found = None
+            for key in keys:
+                if found is not None:
+                    step()
+                    found = rows.key()
+                if found != key:
+                    rows.seek(key)
+                    found = rows.key()
+                    if found is None:
+                        rows.status()
+                yield rows.value() if found == key else None
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def first(self, table: Table, key: bytes) -> Row | None:
+        return self._found(table, key, backward=False)
+
+    def last(self, table: Table, key: bytes) -> Row | None:
+        return self._found(table, key, backward=True)
+
+    def forward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
+        return self._walk(table, start, prefix, backward=False)
+
+    def batches(self, table: Table, start: bytes, prefix: bytes) -> Iterator[list[Row]]:
+        try:
+            # This iterator hides errors: the raw one continues after it and reports them.
+            rest = self._tables[table].iter()
+            rows: Any = self._tables[table].items(from_key=start)
+            count = 1
+            most = _BATCH_ROWS if table in _LARGE_TABLES else _SMALL_ROWS
+            while batch := list(islice(rows, count)):
+                if not batch[-1][0].startswith(prefix):
+                    if batch := [row for row in batch if row[0].startswith(prefix)]:
+                        yield batch
+                    return
+                start = batch[-1][0] + b"\0"
+                count = 1 if len(batch[-1][1]) > _LARGE_ROW_BYTES else most
+                yield batch
+                del batch
+            rest.seek(start)
+            for row in self._steps(rest, rest.next, prefix):
+                yield [row]
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
+        return self._walk(table, start, prefix, backward=True)
+
+    def _found(self, table: Table, key: bytes, *, backward: bool) -> Row | None:
+        try:
+            rows = self._at(table, key, backward=backward)
+            found = rows.key()
+            if found is None:
+                rows.status()
+                return None
+            return found, rows.value()
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    def _walk(self, table: Table, start: bytes, prefix: bytes, *, backward: bool) -> Iterator[Row]:
+        try:
+            rows = self._at(table, start, backward=backward)
+            yield from self._steps(rows, rows.prev if backward else rows.next, prefix)
+        except Exception as error:
+            raise self._failed("read", error) from error
+
+    @staticmethod
+    def _steps(rows: RdictIter, step: Callable[[], None], prefix: bytes) -> Iterator[Row]:
+        while (key := rows.key()) is not None and key.startswith(prefix):
+            yield key, rows.value()
+            step()
+        if key is None:
+            rows.status()
+
+    def _at(self, table: Table, key: bytes, *, backward: bool) -> RdictIter:
+        rows = self._tables[table].iter()
+        if backward:
+            rows.seek_for_prev(key)
+        else:
+            rows.seek(key)
+        return rows
+
+    def _failed(self, what: str, error: Exception) -> StoreFailed:
+        failure = StoreFailed(
+            f"cannot {what} the database in {self.path}: {error}; this node stops. "
+            f"{_failing_advice(error)}"
+        )
+        if self._on_failure is not None:
+            self._on_failure(failure)
+        return failure
+
+
+def _write_out(path: Path) -> None:
+    with contextlib.suppress(FileNotFoundError):  # RocksDB removed it: all in it is in tables.
+        handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fdatasync(handle)
+        finally:
+            os.close(handle)
+
+
+def _opening_advice(path: Path, error: Exception) -> str:
+    if _tells_full_disk(error):
+        return "free space on its disk and start again"
+    if _has_other_tables(path):
+        return "its tables are those of another format: run the version that wrote it"
+    return f"if its disk is sound and no other process uses it, {REPLACE_MEMBER}"
+
+
+def _has_other_tables(path: Path) -> bool:
+    try:
+        names = set(Rdict.list_cf(str(path)))
+    except Exception:
+        return False  # unreadable
+    return names - {"default"} != {table.name for table in Table}
+
+
+def _failing_advice(error: Exception) -> str:
+    if _tells_full_disk(error):
+        return "Free space on its disk and start it again"
+    return "Start it again if the disk is sound, else remove this member and add a new one"
+
+
+def _tells_full_disk(error: Exception) -> bool:
+    # rocksdict has no error numbers, only the text of the system's error.
+    return os.strerror(errno.ENOSPC) in str(error)

@@ -1,0 +1,161 @@
+"""Reads the values that events wrote, for many events at once.
+
+A value is in the record of its version. In the order of events, records are scattered over the
+agent's keys, and looking up each would cost more than the rest of a replay. In the order of keys
+most are neighbours. So replays read the values of many events ahead, in the order of keys.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import codec, limits
+from statehouse_server.core.apply.retention.watermarks import fold_at, trimmed_record
+from statehouse_server.core.keys import Table, latest_key, record_suffix
+from statehouse_server.core.model import Kind
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, RowLost
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable, Iterator, Sequence
+
+    from statehouse_server.core.model import EventBody, EventOperationRow
+    from statehouse_server.storage.table_rows import Rows
+
+Match = tuple[bytes, "EventBody", "Sequence[EventOperationRow]"]
+"""The row of an event in scope, its body, and its operations in scope."""
+
+Batch = tuple["Sequence[Match]", "Sequence[bytes | None]"]
+"""Events, and the values of their operations in order.
+
+None stands for a value that was not read ahead: it is missing, or others took too much memory."""
+
+_BYTES_MAX = limits.READ_AHEAD_BYTES_MAX
+_VALUES_MAX = limits.READ_AHEAD_EVENTS_MAX
+"""The most values in a batch, but for those of its last event: an event may have thousands."""
+# Module constant: looking up members of an enum is slow, and every operation needs this one.
+_RECORDS = Table.RECORDS
+_TOMBSTONE = Kind.TOMBSTONE.value
+_DELETED = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
+_TRIMMED = trimmed_record(_DELETED, with_digest=False)
+# The operations of a replay name few keys, again and again.
+_names = lru_cache(maxsize=4096)(latest_key)
+
+
+def key_of_record(operation: EventOperationRow, commit_ts: int) -> bytes:
+    """The key of the record that an operation of this commit made."""
+    names = _names(operation.namespace, operation.agent_id, operation.key)
+    return names + record_suffix(commit_ts, operation.version)
+
+
+def value_of(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
+    """Reads the value that an operation of this commit wrote."""
+    return codec.record_value(_record_row(rows, operation, commit_ts))
+
+
+def salt_of(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
+    """Reads the salt of that value; empty if it has none."""
+    return codec.record_salt(_record_row(rows, operation, commit_ts))
+
+
+def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
+    if operation.kind == _TOMBSTONE:
+        return _DELETED
+    row = rows.get(_RECORDS, key_of_record(operation, commit_ts))
+    if row is None:
+        if fold_at(rows, commit_ts) is not None:
+            return _TRIMMED
+        raise RowLost(
+            f"version {operation.version} of key {operation.key!r} is not in the database"
+        )
+    return row
+
+
+def with_values(
+    rows: Rows, walk: Iterable[Match | None], read_ahead: int
+) -> Iterator[Batch | None]:
+    """Yields the events of a walk in batches, with their values.
+
+    Yields None now and then, as the walk does, so that other calls can run.
+    read_ahead: the most events in a batch.
+    """
+    ahead = _ReadAhead(rows, read_ahead)
+    run: list[Match] = []
+    size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
+    room, value_bytes = ahead.room, ahead.value_bytes
+    for found in walk:
+        if found is not None:
+            run.append(found)
+            count = len(found[2])
+            values_count += count
+            size_bytes += len(found[0]) + count * value_bytes
+            if len(run) < room and size_bytes < _BYTES_MAX and values_count < _VALUES_MAX:
+                if values_count >= yield_at:
+                    yield None
+                    yield_at = values_count + YIELD_AFTER_ROWS
+                continue
+        if run:
+            values = yield from ahead.values(run, values_count)
+            yield run, values
+            run = []
+            size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
+            room, value_bytes = ahead.room, ahead.value_bytes
+        if found is None:
+            yield None
+    if run:
+        values = yield from ahead.values(run, values_count)
+        yield run, values
+
+
+class _ReadAhead:
+    """Reads values in batches that are bounded in events and bytes."""
+
+    def __init__(self, rows: Rows, events: int) -> None:
+        """events: the most events to read ahead."""
+        self._rows = rows
+        self._events = events
+        self.room = events
+        """How many more events fit into the batch."""
+        # Unknown before the first one: it may fill a batch alone.
+        self.value_bytes = _BYTES_MAX
+        """Average size of the latest values."""
+
+    def values(
+        self, found: Sequence[Match], count: int
+    ) -> Generator[None, None, list[bytes | None]]:
+        """Returns the `count` values of these events' operations in order; None as in a Batch."""
+        self.room = self.room - len(found) or self._events
+        # Inlined key_of_record: a replay does this for each operation.
+        names, suffix = _names, record_suffix
+        keys: list[bytes] = []
+        at_once = max(1, YIELD_AFTER_ROWS * len(found) // max(1, count))
+        for start in range(0, len(found), at_once):
+            if start:
+                yield
+            keys += [
+                names(one.namespace, one.agent_id, one.key) + suffix(body.commit_ts, one.version)
+                for _, body, operations in found[start : start + at_once]
+                for one in operations
+            ]
+        ordered = sorted(keys)
+        values: dict[bytes, bytes] = {}
+        size_bytes, value_of_row = 0, codec.record_value
+        rows_left = YIELD_AFTER_ROWS
+        for key, row in zip(ordered, self._look_up(ordered), strict=True):
+            if row is not None:
+                values[key] = value_of_row(row)
+                size_bytes += len(row)
+                if size_bytes >= _BYTES_MAX:
+                    break
+            rows_left -= 1
+            if not rows_left:
+                yield
+                rows_left = YIELD_AFTER_ROWS
+        if values:
+            self.value_bytes = size_bytes // len(values)
+        return list(map(values.get, keys))
+
+    def _look_up(self, keys: Sequence[bytes]) -> Iterable[bytes | None]:
+        if len(keys) < 2:
+            return [self._rows.get(_RECORDS, key) for key in keys]
+        return self._rows.get_many(_RECORDS, keys)

@@ -1,0 +1,414 @@
+"""Finds events: all of them, those of an agent, of a run, or those that name a cause.
+
+An event row has no values; each is in the record of its version. The events of a fork are those of
+its ancestors up to the points of the forks, then its own. Levels (lineage.py) share no commit, so
+this is commit order.
+
+Long walks yield None now and then, so that other calls can run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.retention.watermarks import (
+    EVERYTHING,
+    decode_fold,
+    fold_at,
+    is_fold,
+    reach_of,
+)
+from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.keys import Table, agent_key, namespace_key, number_of, run_key, u64
+from statehouse_server.core.model import Event
+from statehouse_server.storage.event_values import salt_of, value_of, with_values
+from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
+from statehouse_server.storage.table_rows import YieldPoint, lost, rows_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+    from statehouse_server.core.model import EventBody, EventOperationRow
+    from statehouse_server.storage.event_values import Match
+    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.table_rows import Row, Rows
+
+
+_NO_GAP = (0, b"")
+
+_STRETCH_MAX = 256
+"""The most events of an agent to read in one way before choosing the cheaper way again."""
+
+_FEW_COMMITS = 256
+
+_SAMPLE = 16
+_DENSE_COMMITS = 20
+"""Where _SAMPLE events of an agent lie within this many commits, all events there are read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The operations that a reader wants to see."""
+
+    namespace: str | None = None
+    agents: dict[str, int] | None = None
+    """The agents, each with the last commit_ts that counts; None: all."""
+    prefix: str = ""
+    other_lives: tuple[tuple[str, int, int], ...] = ()
+    """Agents with earlier lives that do not count: those after one commit_ts, up to another."""
+    later_erasures: Collection[int] = ()
+    """The commits in which ancestors erased values after the fork left them."""
+
+    def reach(self, rows: Rows) -> int:
+        """The last event in scope that is missing, or misses a value."""
+        if self.namespace is None:
+            return reach_of(rows, EVERYTHING).events
+        if self.agents is None:
+            return reach_of(rows, namespace_key(self.namespace)).events
+        reaches = [
+            min(reach_of(rows, agent_key(self.namespace, agent_id)).events, through)
+            for agent_id, through in self.agents.items()
+        ]
+        return max(reaches, default=0)
+
+    @property
+    def everything(self) -> bool:
+        return self.namespace is None and not self.prefix
+
+    def operations(self, body: EventBody) -> Sequence[EventOperationRow]:
+        """The event's operations that are in scope."""
+        rows: Sequence[EventOperationRow] = body.operations
+        namespace, agents = self.namespace, self.agents
+        if body.commit_ts in self.later_erasures:
+            # A removal may follow the erasure, and does not affect forks.
+            return rows[:1]
+        if agents is not None:
+            through = agents.get
+            rows = [
+                row
+                for row in rows
+                if through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace
+            ]
+            if self.other_lives:
+                rows = [row for row in rows if not self._is_of_other_life(row, body.commit_ts)]
+        elif not self.everything:
+            rows = [
+                row
+                for row in rows
+                if namespace in (None, row.namespace) and row.agent_id[:1] != system_records.PREFIX
+            ]
+        if self.prefix:
+            # Forks, removals and erasures change keys that they do not name.
+            rows = [
+                row
+                for row in rows
+                if row.key.startswith(self.prefix) or row.key in system_records.FOR_EVER
+            ]
+        return rows
+
+    def _is_of_other_life(self, row: EventOperationRow, commit_ts: int) -> bool:
+        return any(
+            row.agent_id == agent_id and after < commit_ts <= through
+            for agent_id, after, through in self.other_lives
+        )
+
+    def chooser(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
+        """Returns a function like `operations` that is faster for events with a single write."""
+        choose, namespace = self.operations, self.namespace
+        if self.agents is None or self.prefix or self.other_lives:
+            return choose
+        through, later_erasures = self.agents.get, self.later_erasures
+
+        def of_agents(body: EventBody) -> Sequence[EventOperationRow]:
+            rows = body.operations
+            if len(rows) != 1 or body.commit_ts in later_erasures:
+                return choose(body)
+            row = rows[0]
+            in_scope = through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace
+            return rows if in_scope else ()
+
+        return of_agents
+
+
+class Events:
+    """The events up to commit_ts `last`."""
+
+    def __init__(self, rows: Rows, last: int, lineage: Lineage) -> None:
+        self._rows = rows
+        self._last = last
+        self._lineage = lineage
+
+    # -- One event
+
+    def row(self, commit_ts: int) -> bytes:
+        """Reads the row of an event, or of events folded up to it; RowLost if it is missing."""
+        row = self._rows.get(Table.EVENTS, u64(commit_ts))
+        if row is None:
+            raise lost(commit_ts)
+        return row
+
+    def hash_at(self, commit_ts: int) -> bytes:
+        """Reads the hash of an event; commit_ts 0 has the first hash of the chain."""
+        return self.row(commit_ts)[:HASH_BYTES] if commit_ts else GENESIS
+
+    def without_values(self, commit_ts: int) -> Event:
+        """Reads an event with all its operations, but empty values.
+
+        Of a trimmed event only `trimmed_from` is left, and a time close to its own.
+        """
+        row = self._rows.get(Table.EVENTS, u64(commit_ts))
+        if row is None or is_fold(row):
+            return trimmed_event(self._rows, commit_ts)
+        body = codec.decode_event(row)
+        return Event(body, body.operations, (OMITTED,) * len(body.operations), row[:HASH_BYTES])
+
+    def value(self, operation: EventOperationRow, commit_ts: int) -> bytes:
+        """Reads the value that an operation wrote."""
+        return value_of(self._rows, operation, commit_ts)
+
+    # -- Many
+
+    def scope(self, namespace: str | None, levels: Sequence[Level], prefix: str) -> Scope:
+        """The scope of an agent by its levels; without them, a namespace or everything."""
+        if not levels:
+            if self._lineage.erasures:
+                raise Failure(Reason.OVERLOADED, "values are being erased; try again in a moment")
+            return Scope(namespace, None, prefix)
+        # An agent that was removed may go on as a fork of its own fork: then it has two levels.
+        agents: dict[str, int] = {}
+        since: dict[str, int] = {}
+        other_lives = []
+        for level in levels:
+            if level.agent_id in agents:
+                other_lives.append((level.agent_id, level.through, since[level.agent_id]))
+            agents.setdefault(level.agent_id, level.through)
+            since[level.agent_id] = level.since
+        other_lives += [(one, 0, removed_at) for one, removed_at in since.items() if removed_at]
+        return Scope(namespace, agents, prefix, tuple(other_lives))
+
+    def select(
+        self,
+        walk: Iterable[bytes],
+        scope: Scope,
+        *,
+        with_proof: bool,
+        read_ahead: int,
+        complete: tuple[int, int] | None = None,
+    ) -> Iterator[Event | None]:
+        """Yields the events in scope from a walk over rows.
+
+        read_ahead: how many events to read at once. It yields None after each such batch: at that
+        moment no event is read ahead. complete: the range in which nothing may be missing, or
+        Failure is raised; None: what was trimmed is left out.
+        """
+        found = self._matches(walk, scope)
+        for run in with_values(self._rows, found, read_ahead):
+            if run is None:
+                yield None
+                continue
+            ready = self._events(*run, with_proof)
+            if complete:
+                ready = iter(events := list(ready))
+                # After reading, for history is trimmed meanwhile.
+                self._require_complete(scope, *complete, events)
+            yield from ready
+            if read_ahead > 1:
+                yield None
+        if complete:
+            self._require_complete(scope, *complete, [])
+
+    def _require_complete(
+        self, scope: Scope, first: int, last: int, events: Sequence[Event]
+    ) -> None:
+        reach = scope.reach(self._rows)
+        if reach < first:
+            return
+        # Trimming leaves out events: of a few, it is quickly seen whether all are there.
+        is_short = last - first < _FEW_COMMITS
+        if not is_short or any(is_fold(row) for _, row in self.linked(first, last)):
+            raise trimmed_events(reach + 1)
+        if any(value is TRIMMED_VALUE for event in events for value in event.values):
+            raise trimmed_events(reach + 1)
+
+    def _matches(self, walk: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
+        yield_point = YieldPoint()
+        decode, operations_of, everything = codec.decode_event, scope.chooser(), scope.everything
+        for row in walk:
+            body = decode(row)
+            operations = operations_of(body)
+            if operations or everything:
+                yield_point.reset()
+                yield row, body, operations
+            elif yield_point.due(len(row)):
+                yield None
+
+    def every(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
+        """Yields the rows of the events from first to last, inclusive; RowLost if one is lost.
+
+        Leaves out those that were trimmed.
+        """
+        walk = self._backward(first, last) if newest_first else self.linked(first, last)
+        for _, row in walk:
+            if not is_fold(row):
+                yield row
+
+    def linked(self, first: int, last: int) -> Iterator[Row]:
+        """Yields these rows with their keys, and those of folded events between them."""
+        expected = first
+        if first > last:
+            return
+        for batch in self._rows.batches(Table.EVENTS, u64(first), b""):
+            wanted = batch[: last + 1 - expected]
+            # Keys ascend: if the last one is right, none before it is missing.
+            if wanted[-1][0] == u64(expected + len(wanted) - 1):
+                yield from wanted
+                expected += len(wanted)
+            else:
+                for found in wanted:
+                    expected = _next_after(*found, expected)
+                    yield found
+                    if expected > last:
+                        return
+            if expected > last:
+                return
+            # Free them before the next are read: events may be large.
+            del batch, wanted
+        raise lost(expected)
+
+    def _backward(self, first: int, last: int) -> Iterator[Row]:
+        fold = fold_at(self._rows, last) if last else None
+        expected = last if fold is None else fold.first - 1
+        for key, row in self._rows.backward(Table.EVENTS, u64(expected), b""):
+            if expected < first:
+                return
+            if key != u64(expected):
+                raise lost(expected)
+            yield key, row
+            expected = (decode_fold(key, row).first if is_fold(row) else expected) - 1
+        if expected >= first:
+            raise lost(expected)
+
+    def walk_agent(
+        self, levels: Sequence[Level], first: int, last: int, newest_first: bool = False
+    ) -> Iterator[bytes]:
+        """Yields the rows of the events that write to an agent, its ancestors' first.
+
+        Oldest first, it also yields the few other events between them where nearly all are the
+        agent's: reading all is cheaper there than looking up each. Those must exist, too.
+        """
+        numbers = self.of_agent(levels, first, last, newest_first)
+        if newest_first:
+            yield from rows_of(self._rows, numbers, newest_first=True)
+            return
+        stretch, after = _SAMPLE, 0
+        while sample := list(islice(numbers, _SAMPLE)):
+            if len(sample) < _SAMPLE or sample[-1] - sample[0] >= _DENSE_COMMITS:
+                some = chain(sample, islice(numbers, _STRETCH_MAX - _SAMPLE))
+                yield from rows_of(self._rows, some, newest_first=False)
+                continue
+            # The end of a dense stretch is unknown: assume that it continues as long as it was.
+            if sample[0] - after > _DENSE_COMMITS - _SAMPLE:
+                stretch = _SAMPLE
+            stretch = min(2 * stretch, _STRETCH_MAX)
+            after = min(sample[0] + stretch - 1, last)
+            yield from self.every(sample[0], after)
+            numbers = self.of_agent(levels, after + 1, last)
+
+    def walk_fork(
+        self,
+        levels: Sequence[Level],
+        erasures: Collection[int],
+        first: int,
+        last: int,
+        newest_first: bool,
+    ) -> Iterator[bytes]:
+        """As `walk_agent`, with the rows of its ancestors' later `erasures` in between."""
+        for commit_ts in sorted(erasures, reverse=newest_first):
+            if newest_first:
+                yield from self.walk_agent(levels, commit_ts + 1, last, newest_first)
+                last = commit_ts - 1
+            else:
+                yield from self.walk_agent(levels, first, commit_ts - 1)
+                first = commit_ts + 1
+            yield self.row(commit_ts)
+        yield from self.walk_agent(levels, first, last, newest_first)
+
+    def of_agent(
+        self, levels: Sequence[Level], first: int, last: int, newest_first: bool = False
+    ) -> Iterator[int]:
+        """Yields the commit_ts of the events that write to an agent with these levels."""
+        for level in levels if newest_first else reversed(levels):
+            begin, end = max(first, level.since + 1), min(last, level.through)
+            yield from self._indexed(Table.AGENT_EVENTS, level.agent, begin, end, newest_first)
+
+    def walk_run(
+        self, namespace: str, run_id: str, first: int, last: int, newest_first: bool = False
+    ) -> Iterator[bytes]:
+        """Yields the rows of a run's events that write to the namespace."""
+        run = run_key(namespace, run_id)
+        numbers = self._indexed(Table.RUNS, run, first, last, newest_first)
+        return rows_of(self._rows, numbers, newest_first=newest_first)
+
+    def walk_caused(
+        self, cause: int, first: int, last: int, newest_first: bool = False
+    ) -> Iterator[bytes]:
+        """Yields the rows of the events that name the cause."""
+        numbers = self._indexed(Table.CAUSES, u64(cause), first, last, newest_first)
+        return rows_of(self._rows, numbers, newest_first=newest_first)
+
+    def _indexed(
+        self, table: Table, prefix: bytes, first: int, last: int, newest_first: bool
+    ) -> Iterator[int]:
+        if first > last:
+            return
+        if newest_first:
+            found = self._rows.backward(table, prefix + u64(last), prefix)
+        else:
+            found = chain.from_iterable(self._rows.batches(table, prefix + u64(first), prefix))
+        for key, _ in found:
+            commit_ts = number_of(key)
+            if not first <= commit_ts <= last:
+                return
+            yield commit_ts
+
+    def _events(
+        self, found: Sequence[Match], ahead: Sequence[bytes | None], with_proof: bool
+    ) -> Iterator[Event]:
+        end, before, previous = 0, 0, GENESIS
+        read_all = None not in ahead
+        for row, body, operations in found:
+            begin, end = end, end + len(operations)
+            values: Sequence[bytes] = ahead[begin:end]  # type: ignore[assignment]  # see below
+            commit_ts, chain_hash = body.commit_ts, row[:HASH_BYTES]
+            if not read_all:
+                values = [
+                    self.value(one, commit_ts) if value is None else value
+                    for one, value in zip(operations, values, strict=True)
+                ]
+            if not with_proof:
+                yield Event(body, operations, values, chain_hash)
+                continue
+            gap = _NO_GAP
+            if before != commit_ts - 1:
+                fold = fold_at(self._rows, commit_ts)
+                previous = fold.previous_hash if fold else self.hash_at(commit_ts - 1)
+                fold = fold_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
+                gap = (fold.first, fold.previous_hash) if fold else _NO_GAP
+            salts = [salt_of(self._rows, one, commit_ts) for one in operations]
+            proof = previous, row[HASH_BYTES:], salts
+            yield Event(body, operations, values, chain_hash, *proof, trimmed_before=gap)
+            before, previous = commit_ts, chain_hash
+
+
+def _next_after(key: bytes, row: bytes, expected: int) -> int:
+    """Returns the event that must follow a row, which must have or cover the expected one."""
+    if key != u64(expected):
+        fold = decode_fold(key, row) if is_fold(row) else None
+        if fold is None or fold.first > expected:
+            raise lost(expected)
+        expected = fold.last
+    return expected + 1

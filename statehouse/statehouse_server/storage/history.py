@@ -1,0 +1,402 @@
+"""Answers questions about the past: versions, blame, explanations, differences.
+
+All are walks over records and events, so they work for forks, too, and keep little in memory.
+
+Long walks yield None now and then, so that other calls can run.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import structs
+
+from statehouse_server.core import limits, system_records
+from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
+from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.keys import agent_key, terminated
+from statehouse_server.core.model import Context, Expectation, Kind, ReadRow, Record
+from statehouse_server.core.query_results import (
+    DiffRow,
+    ExplainedCommit,
+    FieldBlame,
+    KeyBlame,
+    VersionRow,
+)
+from statehouse_server.storage.mvcc.erased_events import masked_event
+from statehouse_server.storage.mvcc.prefix_scan import Stretch, side_by_side
+from statehouse_server.storage.mvcc.records import masked
+from statehouse_server.storage.provenance import CauseSearch, FieldOrigins, merge_source
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from statehouse_server.core.model import (
+        Event,
+        EventOperationRow,
+        KeyRange,
+        Metadata,
+        Precondition,
+    )
+    from statehouse_server.storage.events import Events
+    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.mvcc.records import Place, Records
+    from statehouse_server.storage.provenance import Cause
+
+_VERSION = Expectation.VERSION.value
+_FIELD_OVERHEAD_BYTES = 64
+
+_TRANSACTIONS_MAX = 1024
+
+_RANGE_KEYS_MAX = 100
+"""Keys of one list that an explanation names."""
+
+_VALUES_MAX = 16
+"""Values shown of a commit that is a cause as a whole."""
+
+_Names = tuple[str, str, str]
+"""namespace, agent, key"""
+
+_Setter = tuple[int, int, int, str]
+"""A version that may have set a field: version, commit_ts, committed_at_us, agent.
+
+Without its value: there may be as many versions as fields."""
+
+
+class History:
+    """The history up to one commit_ts."""
+
+    def __init__(self, records: Records, events: Events, lineage: Lineage) -> None:
+        self._records = records
+        self._events = events
+        self._lineage = lineage
+        self._transactions: dict[int, tuple[str, Metadata]] = {}
+
+    # -- Versions
+
+    def versions(
+        self,
+        namespace: str,
+        agent_id: str,
+        key: str,
+        first: int,
+        last: int,
+        newest_first: bool,
+        life_at: int,
+    ) -> Iterator[VersionRow]:
+        """Yields the versions from first to last, inclusive, of the agent's life at `life_at`."""
+        levels = self._lineage.last_levels(namespace, agent_id, life_at)
+        for record, writer in self._made(levels, key, first, last, newest_first):
+            yield self._version_row(record, writer)
+
+    def _made(
+        self, levels: list[Level], key: str, first: int, last: int, newest_first: bool
+    ) -> Iterator[tuple[Record, str]]:
+        """Yields those versions, each with the agent that it was written to."""
+        for level in levels if newest_first else reversed(levels):
+            prefix = level.agent + terminated(key)
+            # A fork has no earlier life: what it held then is not what it began with.
+            since = level.since if len(levels) > 1 else 0
+            begin, end = max(first, since + 1), min(last, level.through)
+            self._records.check_gap(prefix, end)
+            for place in self._records.walk(prefix, begin, end, newest_first):
+                if place[1][1] <= since:
+                    continue  # It stands for trimmed versions of an earlier generation.
+                yield self._records.record_or_trimmed(key, masked(place, level)), level.agent_id
+                self._records.check_gap(prefix, place[1][1] - 1)
+
+    def _version_row(self, record: Record, writer: str) -> VersionRow:
+        return VersionRow(record, writer, *self._transaction(record.commit_ts))
+
+    def _transaction(self, commit_ts: int) -> tuple[str, Metadata]:
+        """Returns the id and metadata of a commit; decodes it once for all keys it wrote."""
+        known = self._transactions.get(commit_ts)
+        if known is None:
+            event = self._events.without_values(commit_ts)
+            if len(self._transactions) >= _TRANSACTIONS_MAX:
+                self._transactions.clear()
+            known = self._transactions[commit_ts] = event.txn_id, event.metadata
+        return known
+
+    # -- Blame
+
+    def blame(
+        self, namespace: str, agent_id: str, prefix: str, at: int, fields: bool
+    ) -> Iterator[KeyBlame | None]:
+        """Yields each live key with the commit that set it, and those that set its fields."""
+        for found in self._records.live(namespace, agent_id, Stretch(prefix), at):
+            if found is None:
+                yield None
+                continue
+            key, (row_prefix, _, _) = found
+            record = self._records.record(key, found[1])
+            writer = self._writer(namespace, agent_id, row_prefix, at)
+            blamed: list[FieldBlame] = []
+            if fields:
+                origins = FieldOrigins(record.kind, record.value, _setter(record, writer))
+                levels = self._lineage.levels(namespace, agent_id, at)
+                yield from self._find_origins(origins, levels, record)
+                yield from self._with_commits(key, origins, blamed)
+            yield KeyBlame(self._version_row(record, writer), tuple(blamed))
+
+    def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
+        levels = self._lineage.levels(namespace, agent_id, at)
+        return next(one.agent_id for one in levels if row_prefix.startswith(one.agent))
+
+    def _find_origins(
+        self, origins: FieldOrigins[_Setter], levels: list[Level], newest: Record
+    ) -> Iterator[None]:
+        """Compares older versions of a key until the origin of each field is known."""
+        if origins.complete:
+            return
+        yield_point = YieldPoint()
+        # The removal before this life deleted the key.
+        first = levels[0].since + 1 if len(levels) == 1 else 1
+        made = self._made(levels, newest.key, first, newest.commit_ts, True)
+        for record, writer in made:
+            if record.version >= newest.version:
+                continue
+            origins.add_older(record.kind, record.value, _setter(record, writer))
+            if origins.complete:
+                return
+            if yield_point.due(len(record.value)):
+                yield None
+
+    def _with_commits(
+        self, key: str, origins: FieldOrigins[_Setter], blamed: list[FieldBlame]
+    ) -> Iterator[None]:
+        """Adds each field with the commit that set it."""
+        yield_point = YieldPoint()
+        sizes: dict[int, int] = {}
+        size_bytes = 0
+        for field, setter in origins.result():
+            transaction = self._transaction(setter[1])
+            if setter[1] not in sizes:
+                sizes[setter[1]] = len(msgspec.msgpack.encode(transaction))
+            # Each field repeats the metadata of its commit.
+            size_bytes += _FIELD_OVERHEAD_BYTES + len(field) + sizes[setter[1]]
+            if size_bytes > limits.BLAME_BYTES_MAX:
+                raise _too_many_fields(key, size_bytes)
+            blamed.append(FieldBlame(field, *setter, *transaction))
+            if yield_point.due():
+                yield None
+
+    # -- Explanations
+
+    def explain(
+        self,
+        namespace: str,
+        agent_id: str,
+        key: str,
+        at: int,
+        place: Place,
+        limit: int,
+        sees: Callable[[str, str], bool],
+    ) -> Iterator[ExplainedCommit | None]:
+        """Yields the commits that led to the version at `place`, at most `limit`.
+
+        at: a moment when the agent had this version. sees: whether to look into an agent only
+        because a commit says that it was merged, which any client may write.
+        """
+        start = place[1][1]
+        shown = self._writers(namespace, agent_id, key, at)
+        levels = self._lineage.last_levels(namespace, agent_id, at)
+        search = CauseSearch(start, key, limit)
+        while (cause := search.next()) is not None:
+            event = self._events.without_values(cause.commit_ts)
+            reads: list[ReadRow] = []
+            merged = self._merged(event, cause, sees)
+            for number, read in enumerate(chain(self._reads(event), merged), 1):
+                reads.append(read)
+                if read.commit_ts:
+                    search.add(read.commit_ts, read.key)
+                if number % YIELD_AFTER_ROWS == 0:
+                    yield None
+            for commit_ts in event.metadata.caused_by:
+                search.add(commit_ts)
+            source = merge_source(event.metadata)
+            if source is not None and _is_shown(event, shown):
+                shown |= self._writers(namespace, source.agent_id, key, source.commit_ts)
+            event = masked_event(self._with_values(event, shown, cause), levels)
+            yield ExplainedCommit(event, tuple(reads), cause.distance)
+
+    def _writers(self, namespace: str, agent_id: str, key: str, at: int) -> dict[_Names, int]:
+        """Returns where versions of a key may lie, each with the last commit_ts that counts."""
+        levels = self._lineage.last_levels(namespace, agent_id, at)
+        # An agent that goes on as a fork of its own fork has two levels: the later one counts.
+        return {(namespace, level.agent_id, key): level.through for level in reversed(levels)}
+
+    def _reads(self, event: Event) -> Iterator[ReadRow]:
+        """Yields the versions that the transaction had read."""
+        for precondition in event.body.preconditions:
+            names = _names(precondition)
+            if precondition.expectation != _VERSION or system_records.is_mark(*names[1:]):
+                continue
+            commit_ts = 0
+            if precondition.number:
+                commit_ts = self._read_at(names, precondition.number, event.commit_ts - 1)
+            yield ReadRow(*names, precondition.number, commit_ts)
+        for one in event.body.ranges:
+            with suppress(Failure):  # What was read then is no longer kept.
+                yield from islice(self._read_within(one), _RANGE_KEYS_MAX)
+
+    def _read_at(self, names: _Names, version: int, at: int) -> int:
+        """Returns the commit_ts of a version that was the latest at `at`; 0: it was trimmed."""
+        namespace, agent_id, _ = names
+        if self._lineage.removals and not self._lineage.life(agent_key(namespace, agent_id), at):
+            # A removal had deleted it. The agent may have become a fork since, with a past.
+            commit_ts, latest = self._lineage.removal(namespace, agent_id, at)
+            return commit_ts if latest == version else 0
+        place = self._records.place_or_trimmed(*names, at)
+        # What stands for trimmed versions is the first of them.
+        return place[1][1] if place is not None and place[1][0] == version else 0
+
+    def _read_within(self, one: KeyRange) -> Iterator[ReadRow]:
+        """Yields the versions that a list had found."""
+        if self._lineage.life(agent_key(one.namespace, one.agent_id), one.commit_ts) is None:
+            return  # It may have become a fork since, with a past.
+        stretch = Stretch(one.prefix, one.after, one.reverse)
+        for found in self._records.live(one.namespace, one.agent_id, stretch, one.commit_ts):
+            if found is None:
+                continue
+            key, (_, (version, commit_ts, _, _), _) = found
+            if one.last and (key < one.last if one.reverse else key > one.last):
+                return
+            yield ReadRow(one.namespace, one.agent_id, key, version, commit_ts)
+
+    def _merged(
+        self, event: Event, cause: Cause, sees: Callable[[str, str], bool]
+    ) -> Iterator[ReadRow]:
+        """Yields the versions in the source that a merge brought over, of the keys that count."""
+        source = merge_source(event.metadata)
+        if source is None or source.commit_ts >= event.commit_ts:
+            return
+        for row in event.rows:
+            names = row.namespace, source.agent_id, row.key
+            if system_records.is_mark(*names[1:]) or (cause.keys and row.key not in cause.keys):
+                continue
+            if not sees(*names[:2]):
+                continue
+            place = self._records.place_or_trimmed(*names, source.commit_ts)
+            if place is not None and place[1][2] != TRIMMED:
+                version, commit_ts, _, _ = place[1]
+                yield ReadRow(*names, version, commit_ts)
+
+    def _with_values(self, event: Event, shown: dict[_Names, int], cause: Cause) -> Event:
+        """Adds the values of marks, of the explained key, and of what led to a later commit."""
+        counted = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
+        values = [
+            self._value(row, event.commit_ts)
+            if row.key in counted
+            or event.commit_ts <= shown.get(_names(row), 0)
+            or system_records.is_mark(row.agent_id, row.key)
+            else OMITTED
+            for row in event.rows
+        ]
+        return structs.replace(event, values=values)
+
+    def _value(self, row: EventOperationRow, commit_ts: int) -> bytes:
+        if self._lineage.erasures:
+            self._lineage.refuse_erased(agent_key(row.namespace, row.agent_id))
+        return self._events.value(row, commit_ts)
+
+    def with_context(
+        self, events: Iterator[Event | None], *, reads: bool, before: bool
+    ) -> Iterator[Event | None]:
+        """Adds to events what their transactions had read, and what their writes replaced."""
+        for event in events:
+            if event is None:
+                yield None
+                continue
+            context = Context(
+                tuple(self._reads(event)) if reads else (),
+                event.body.ranges if reads else (),
+                [self._before(event, place) for place in range(len(event.rows))] if before else (),
+            )
+            yield structs.replace(event, context=context)
+
+    def _before(self, event: Event, place: int) -> Record | None:
+        """Returns what the key of an operation held before it."""
+        row = event.rows[place]
+        if system_records.is_mark(row.agent_id, row.key):
+            return None
+        for earlier in reversed(range(place)):
+            if _names(event.rows[earlier]) == _names(row):
+                return _written_record(event, earlier)
+        held = self._records.place_or_trimmed(*_names(row), event.commit_ts - 1)
+        return None if held is None else self._records.record_or_trimmed(row.key, held)
+
+    # -- Differences
+
+    def diff(
+        self,
+        namespace: str,
+        agent_id: str,
+        a: int,
+        other_agent_id: str,
+        b: int,
+        prefix: str,
+    ) -> Iterator[DiffRow | None]:
+        """Yields the keys that differ; values from the same commit are not read."""
+        sides = (
+            self._records.live(namespace, agent_id, Stretch(prefix), a),
+            self._records.live(namespace, other_agent_id, Stretch(prefix), b),
+        )
+        yield_point = YieldPoint()
+        for found in side_by_side(*sides):
+            if found is None:
+                yield None
+                continue
+            key, here, there = found
+            if here is not None and there is not None and _same_commit(here, there):
+                if yield_point.due():
+                    yield None
+                continue
+            one = None if here is None else self._records.record(key, here)
+            two = None if there is None else self._records.record(key, there)
+            if one is None or two is None or (one.kind, one.value) != (two.kind, two.value):
+                yield_point.reset()
+                yield DiffRow(key, one, two)
+            elif yield_point.due(len(one.value) + len(two.value)):
+                yield None
+
+
+def _too_many_fields(key: str, size_bytes: int) -> Failure:
+    maximum = limits.BLAME_BYTES_MAX
+    return Failure(
+        Reason.TOO_LARGE,
+        f"key {key!r} has too many fields to say who set each (blame_bytes_max = {maximum}); ask "
+        "without fields",
+        limit=LimitExceeded("blame_bytes_max", maximum, size_bytes),
+    )
+
+
+def _names(row: EventOperationRow | Precondition) -> _Names:
+    return row.namespace, row.agent_id, row.key
+
+
+def _written_record(event: Event, place: int) -> Record:
+    """Returns the version that one operation of an event wrote."""
+    row, value = event.rows[place], event.values[place]
+    record = Record(row.key, row.kind, value, row.version, event.commit_ts, event.committed_at_us)
+    if value is ERASED or value is TRIMMED_VALUE:
+        flags = {"erased": value is ERASED, "trimmed": value is TRIMMED_VALUE}
+        return structs.replace(record, kind=Kind.TOMBSTONE.value, value=b"", **flags)
+    return record
+
+
+def _is_shown(event: Event, shown: dict[_Names, int]) -> bool:
+    return any(event.commit_ts <= shown.get(_names(row), 0) for row in event.rows)
+
+
+def _setter(record: Record, writer: str) -> _Setter:
+    return record.version, record.commit_ts, record.committed_at_us, writer
+
+
+def _same_commit(here: Place, there: Place) -> bool:
+    """Whether both sides have the same version of the same record."""
+    return here[0] == there[0] and here[1][:2] == there[1][:2]

@@ -1,0 +1,97 @@
+"""Tells whether a rule of retention may have removed what is missing.
+
+The events of rules are part of the chain, and the last one for some keys always stays, also that of
+a deleted rule. So nobody can pretend a rule who could not have set it. After a restore to a point
+before a rule that has trimmed what stays, that rule is recorded again, as deleted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.retention.watermarks import decode_fold, is_fold
+from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
+from statehouse_server.core.keys import (
+    PLACE_BYTES,
+    Table,
+    last_name,
+    names,
+    namespace_of,
+    record_place,
+    terminated,
+    u64,
+)
+from statehouse_server.core.model import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from statehouse_server.core.system_records import Rule
+    from statehouse_server.storage.table_rows import Rows
+
+_RULES = terminated(system_records.RULES)
+_TOMBSTONE = Kind.TOMBSTONE.value
+
+
+class Rules:
+    """All rules that were ever set, by what they are for."""
+
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._known: dict[bytes, list[Rule]] = {}
+
+    @cached_property
+    def is_any(self) -> bool:
+        """Whether there ever was a rule."""
+        spaces = self._rows.forward(Table.NAMESPACES, b"", b"")
+        return any(self._of(namespace) for namespace, _ in spaces)
+
+    def may_trim(self, record: bytes) -> bool:
+        """Whether there ever was a rule for the key of a record."""
+        key = record[:-PLACE_BYTES]
+        if self._has_rule(key):
+            return True
+        # It may have been made, and have trimmed, since the rules were read.
+        self._known.pop(namespace_of(key), None)
+        return self._has_rule(key)
+
+    def _has_rule(self, key: bytes) -> bool:
+        _, agent_id, name = names(key)
+        return any(rule.holds(agent_id, name) for rule in self._of(namespace_of(key)))
+
+    def _of(self, namespace: bytes) -> list[Rule]:
+        if namespace not in self._known:
+            self._known[namespace] = list(self._read(namespace + _RULES))
+        return self._known[namespace]
+
+    def _read(self, inside: bytes) -> Iterator[Rule]:
+        for key, _ in self._rows.forward(Table.RECORDS, inside, inside):
+            name = last_name(key[:-PLACE_BYTES], len(inside))
+            if self._has_event(name, record_place(key)[0]):
+                yield system_records.rule_of(name, _TOMBSTONE, b"")
+
+    def _has_event(self, name: str, commit_ts: int) -> bool:
+        row = self._rows.get(Table.EVENTS, u64(commit_ts))
+        if row is None or is_fold(row) or not self._fits(row, commit_ts):
+            return False
+        with suppress(CodecError):
+            operations = codec.decode_event(row).operations
+            return (system_records.RULES, name) in [(one.agent_id, one.key) for one in operations]
+        return False
+
+    def _fits(self, row: bytes, commit_ts: int) -> bool:
+        """Whether an event follows the one before it, and the next one follows it."""
+        its_hash, before = row[:HASH_BYTES], GENESIS
+        if commit_ts > 1:
+            before = (self._rows.get(Table.EVENTS, u64(commit_ts - 1)) or b"")[:HASH_BYTES]
+        if event_hash(before, row[HASH_BYTES:]) != its_hash:
+            return False
+        after = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
+        if after is None:
+            return True
+        if is_fold(after[1]):
+            return decode_fold(*after).previous_hash == its_hash
+        return event_hash(its_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]

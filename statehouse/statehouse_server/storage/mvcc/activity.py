@@ -1,0 +1,182 @@
+"""Tells how active agents and runs are: which of them last, and how often an agent was when."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from statehouse_server.core import system_records
+from statehouse_server.core.codec import OMITTED
+from statehouse_server.core.keys import Table, agent_key, number_of, run_key, u64
+from statehouse_server.core.query_results import ActiveAgent, ActiveRun
+from statehouse_server.storage.mvcc.prefix_scan import Stretch
+from statehouse_server.storage.mvcc.recent import (
+    RUN_EVENTS_MAX,
+    Active,
+    AgentNames,
+    RunNames,
+    latest_first,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable, Iterator, Sequence
+
+    from statehouse_server.core.model import Event
+    from statehouse_server.core.query_results import AgentRow, NextPage
+    from statehouse_server.storage.events import Events
+    from statehouse_server.storage.mvcc.lineage import Lineage
+    from statehouse_server.storage.mvcc.records import Records
+    from statehouse_server.storage.table_rows import Rows
+
+_OPERATIONS_SHOWN: Final = 10
+_RUN_AGENTS_SHOWN: Final = 10
+_ALL_KEYS = Stretch()
+
+
+class Activity:
+    """The activity up to commit_ts `last`."""
+
+    def __init__(
+        self, rows: Rows, last: int, events: Events, records: Records, lineage: Lineage
+    ) -> None:
+        self._rows = rows
+        self._last = last
+        self._events = events
+        self._records = records
+        self._lineage = lineage
+
+    def agents(
+        self, namespace: str, prefix: str, delimiter: str, before: int, limit: int
+    ) -> Iterator[ActiveAgent | NextPage | None]:
+        """Yields the agents whose last commit is before `before`, the latest first.
+
+        Those with `delimiter` behind the prefix count as one folder; "": there are none.
+        """
+        names = AgentNames(self._rows, self._lineage, self._last, namespace, prefix, delimiter)
+        events = self._events.every(1, before - 1, newest_first=True)
+        for active in latest_first(names, events, before, limit):
+            if not isinstance(active, Active):
+                yield active
+                continue
+            name = active.name
+            last = self._event(active.commit_ts, namespace, name, names.is_folder(name))
+            if names.is_folder(name):
+                yield ActiveAgent(name, last, (yield from names.count(name)))
+            else:
+                yield (yield from self._agent(namespace, name, last))
+
+    def runs(
+        self, namespace: str, agent_id: str, prefix: str, before: int, limit: int
+    ) -> Iterator[ActiveRun | NextPage | None]:
+        """Yields the runs whose last commit is before `before`, the latest first.
+
+        agent_id: only by what they wrote to this agent. prefix: of the run's id.
+        """
+        names = RunNames(self._rows, self._last, namespace, agent_id, prefix)
+        if agent_id:
+            levels = self._lineage.last_levels(namespace, agent_id, self._last)
+            events = self._events.walk_agent(levels, 1, before - 1, newest_first=True)
+        else:
+            events = self._events.every(1, before - 1, newest_first=True)
+        for active in latest_first(names, events, before, limit):
+            if isinstance(active, Active):
+                yield self._run(namespace, active.name, active.commit_ts)
+            else:
+                yield active
+
+    def live_agents(
+        self, namespace: str, agents: Iterable[AgentRow | None]
+    ) -> Iterator[AgentRow | None]:
+        """Yields those of the agents of which any key holds a value."""
+        for row in agents:
+            if row is None or (yield from self._is_live(namespace, row.agent_id)):
+                yield row
+
+    def ends(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
+        """Returns the first commit_ts of an agent's life at `at`, and the last up to then; 0: none.
+
+        They may be of its ancestors.
+        """
+        levels = self._lineage.last_levels(namespace, agent_id, at)
+        first = next(self._events.of_agent(levels, 1, at), 0)
+        return first, next(self._events.of_agent(levels, 1, at, True), 0)
+
+    def counts(self, namespace: str, agent_id: str, points: Sequence[int]) -> Iterator[int]:
+        """Yields how many events an agent has up to each point, ancestors' included.
+
+        Of the life that it has at the last point. Each costs one seek.
+        """
+        if not points:
+            return
+        at = min(points[-1], self._last)
+        stretches = []
+        before = 0
+        for level in reversed(self._lineage.last_levels(namespace, agent_id, at)):
+            first = self._rows.first(Table.AGENT_EVENTS, level.agent + u64(level.since + 1))
+            if first is None or first[0][:-8] != level.agent or number_of(first[0]) > level.through:
+                continue
+            # A name that was used before goes on counting from there.
+            offset = number_of(first[1]) - 1 - before
+            stretches.append((level.agent, number_of(first[0]), level.through, offset))
+            before = self._number(level.agent, level.through) - offset
+        stretches.reverse()
+        for point in points:
+            begun = (one for one in stretches if one[1] <= point)
+            agent, _, through, offset = next(begun, (b"", 0, 0, 0))
+            yield self._number(agent, min(point, through)) - offset if agent else 0
+
+    def _number(self, agent: bytes, at: int) -> int:
+        row = self._rows.last(Table.AGENT_EVENTS, agent + u64(at))
+        return 0 if row is None else number_of(row[1])
+
+    def _agent(
+        self, namespace: str, agent_id: str, last: Event
+    ) -> Generator[None, None, ActiveAgent]:
+        is_live = yield from self._is_live(namespace, agent_id)
+        life = self._lineage.life(agent_key(namespace, agent_id), self._last)
+        (events,) = self.counts(namespace, agent_id, [self._last])
+        first, parent_id = (0, "") if life is None else (life.first_commit_ts, life.parent_id or "")
+        return ActiveAgent(agent_id, last, 0, is_live, events, first, parent_id)
+
+    def _is_live(self, namespace: str, agent_id: str) -> Generator[None, None, bool]:
+        for found in self._records.live(namespace, agent_id, _ALL_KEYS, self._last):
+            if found is not None:
+                return True
+            yield None
+        return False
+
+    def _run(self, namespace: str, run_id: str, last: int) -> ActiveRun:
+        run = run_key(namespace, run_id)
+        agents: dict[str, None] = {}
+        first = 0
+        for key, _ in islice(self._rows.forward(Table.RUNS, run, run), RUN_EVENTS_MAX):
+            first = first or number_of(key)
+            event = self._events.without_values(number_of(key))
+            agents |= dict.fromkeys(
+                row.agent_id for row in event.rows if row.namespace == namespace
+            )
+            if len(agents) >= _RUN_AGENTS_SHOWN:
+                break
+        shown = tuple(islice(agents, _RUN_AGENTS_SHOWN))
+        return ActiveRun(run_id, self._bare(first), self._bare(last), shown)
+
+    def _bare(self, commit_ts: int) -> Event:
+        return structs.replace(self._events.without_values(commit_ts), rows=(), values=())
+
+    def _event(self, commit_ts: int, namespace: str, name: str, is_folder: bool) -> Event:
+        event = self._events.without_values(commit_ts)
+        rows = [
+            row
+            for row in event.rows
+            if row.namespace == namespace
+            and (row.agent_id.startswith(name) if is_folder else row.agent_id == name)
+        ][:_OPERATIONS_SHOWN]
+        values = [
+            self._events.value(row, commit_ts)
+            if system_records.is_mark(row.agent_id, row.key)
+            else OMITTED
+            for row in rows
+        ]
+        return structs.replace(event, rows=rows, values=values)

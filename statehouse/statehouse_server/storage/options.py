@@ -1,0 +1,133 @@
+"""Sets the options of RocksDB."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rocksdict import (
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    Cache,
+    DBCompactionStyle,
+    DBCompressionType,
+    DBRecoveryMode,
+    Options,
+)
+
+from statehouse_server.core.keys import Table
+
+_CACHE_BYTES = 48 * 1024 * 1024
+_ROW_CACHE_BYTES = 16 * 1024 * 1024
+_WRITE_BUFFERS_BYTES = 32 * 1024 * 1024
+_TABLE_WRITE_BUFFER_BYTES = 16 * 1024 * 1024
+_WAL_BYTES = 64 * 1024 * 1024
+_BLOCK_BYTES = 8 * 1024
+_BLOOM_BITS = 10
+_METADATA_BLOCK_BYTES = 4 * 1024
+_OPEN_FILES = 512
+_MANIFEST_BYTES = 1024 * 1024  # manifest.py reads all of it at every open
+_LOG_FILE_BYTES = 1024 * 1024
+_COMPACTION_BYTES_MIN = 16 * 1024 * 1024
+_COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
+_FILE_BYTES_MAX = 64 * 1024 * 1024
+_BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
+
+# Tables that are scanned, or asked only for existing rows: filters would be useless.
+_NEVER_MISSED = (
+    Table.EVENTS,
+    Table.AGENT_EVENTS,
+    Table.TIMES,
+    Table.RECEIPT_GROUPS,
+    Table.FORKS,
+    Table.RUNS,
+    Table.CAUSES,
+    Table.PINS,
+)
+
+
+class Sizes(NamedTuple):
+    """Limits that let each compaction fit into the disk reserve.
+
+    With RocksDB's defaults, one compaction may write 1.6 GB before it deletes anything.
+    """
+
+    compaction_bytes: int
+    file_bytes: int
+    base_level_bytes: int
+    """Of the level below level 0, which is often compacted as a whole."""
+
+    @classmethod
+    def within(cls, reserve_bytes: int) -> Sizes:
+        size_bytes = min(max(reserve_bytes // 4, _COMPACTION_BYTES_MIN), _COMPACTION_BYTES_MAX)
+        file_bytes = min(size_bytes // 4, _FILE_BYTES_MAX)
+        return cls(size_bytes, file_bytes, min(size_bytes, _BASE_LEVEL_BYTES_MAX))
+
+
+def database(create: bool, *, create_tables: bool) -> Options:
+    """Options of the whole database; memory is bounded, however large the database is.
+
+    One bound covers the write buffers of all tables, and so the log that a start reads; one cache
+    and a number of open files are the rest. Two background jobs, a flush and a compaction, leave
+    processors to others. bytes_per_sync spreads their writes: a node must not stall, nor wait in
+    `sync`, while the kernel writes out a gigabyte.
+    """
+    options = Options(raw_mode=True)
+    options.create_if_missing(create)
+    options.create_missing_column_families(create_tables)
+    options.set_error_if_exists(create)
+    options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
+    options.set_atomic_flush(True)
+    options.set_paranoid_checks(True)
+    options.set_db_write_buffer_size(_WRITE_BUFFERS_BYTES)
+    options.set_max_total_wal_size(_WAL_BYTES)
+    options.set_max_background_jobs(2)
+    options.set_max_manifest_file_size(_MANIFEST_BYTES)
+    options.set_max_open_files(_OPEN_FILES)
+    options.set_bytes_per_sync(1024 * 1024)
+    options.set_keep_log_file_num(2)
+    options.set_max_log_file_size(_LOG_FILE_BYTES)
+    options.set_stats_dump_period_sec(0)
+    options.set_stats_persist_period_sec(0)
+    options.set_row_cache(_row_cache)
+    return options
+
+
+# One cache for all tables. RocksDB splits its usual cache into many shards, and a block larger than
+# a shard is read again for each get: the filter of a large file. This kind has few shards.
+_cache = Cache.new_hyper_clock_cache(_CACHE_BYTES, 0)
+# Few keys get most reads, and a block has thirty rows for each of them: cache rows, too.
+_row_cache = Cache(_ROW_CACHE_BYTES)
+
+
+def table(which: Table, sizes: Sizes) -> Options:
+    options = Options(raw_mode=True)
+    options.set_block_based_table_factory(_block_options(which))
+    options.set_write_buffer_size(_TABLE_WRITE_BUFFER_BYTES)
+    options.set_compression_type(DBCompressionType.lz4())
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_compaction_bytes(sizes.compaction_bytes)
+    options.set_target_file_size_base(sizes.file_bytes)
+    options.set_max_bytes_for_level_base(sizes.base_level_bytes)
+    if which is Table.TIMES:
+        # Rows arrive in order: level compaction would only move its small files, never merge them.
+        options.set_compaction_style(DBCompactionStyle.universal())
+    return options
+
+
+def _block_options(table: Table) -> BlockBasedOptions:
+    """Options of files: indexes and filters are split into small blocks in the cache.
+
+    In one piece each would take megabytes, and evict rows whenever it is read.
+    """
+    blocks = BlockBasedOptions()
+    blocks.set_block_cache(_cache)
+    blocks.set_block_size(_BLOCK_BYTES)
+    blocks.set_cache_index_and_filter_blocks(True)
+    blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    blocks.set_index_type(BlockBasedIndexType.two_level_index_search())
+    blocks.set_partition_filters(True)
+    blocks.set_metadata_block_size(_METADATA_BLOCK_BYTES)
+    blocks.set_pin_top_level_index_and_filter(True)
+    if table not in _NEVER_MISSED:
+        blocks.set_bloom_filter(_BLOOM_BITS, False)
+    return blocks

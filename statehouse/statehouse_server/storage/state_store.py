@@ -1,0 +1,390 @@
+"""Keeps a node's replicated state: consensus applies to it, copies and replaces it.
+
+Each apply is one batch: rows of transactions together with the position, the end of history and the
+configuration. So after a crash the database itself has its position. Consensus calls from the raft
+thread; `view`, `head` and `position` may be called from any thread.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from contextlib import contextmanager
+from functools import partial
+from secrets import token_bytes
+from threading import Lock
+from typing import TYPE_CHECKING
+
+import msgspec
+from statehouse_cluster.interfaces import Position, SnapshotRefused
+
+from statehouse_server.core import codec, feature_levels, limits
+from statehouse_server.core.apply.engine import Engine, batches
+from statehouse_server.core.apply.retention import watermarks
+from statehouse_server.core.codec import Group, Head, State
+from statehouse_server.core.errors import InvariantViolation
+from statehouse_server.core.keys import META_CONFIGURATION, META_STATE, Table
+from statehouse_server.core.system_records.access import Access
+from statehouse_server.storage import compaction
+from statehouse_server.storage.compaction import KeyRange
+from statehouse_server.storage.files.directory import StoreDirectory, sync_tree
+from statehouse_server.storage.files.migration import migrate
+from statehouse_server.storage.files.opening import make_database, open_database, read_state
+from statehouse_server.storage.mvcc.erasures import erased_prefixes
+from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
+from statehouse_server.storage.table_rows import EngineView, StoreFailed, StoreRefused
+from statehouse_server.storage.views import StateView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from statehouse_cluster.interfaces import Entry
+
+    from statehouse_server.core.model import Answer, Origin
+    from statehouse_server.core.view import LeaseChange
+    from statehouse_server.storage.database import Database
+    from statehouse_server.storage.integrity.verified_reads import Proven
+
+_TRIMMED_TABLES = (
+    Table.RECORDS,
+    Table.EVENTS,
+    Table.AGENT_EVENTS,
+    Table.RUNS,
+    Table.CAUSES,
+    Table.RECEIPTS,
+    Table.RECEIPT_GROUPS,
+    Table.SESSIONS,
+    Table.PINS,
+    Table.TIMES,
+)
+"""Those that free the most space come first."""
+_FLUSH_PAUSE_S = 0.02
+_ERASED_RANGES_MAX = 256
+"""With more, the whole table is compacted."""
+
+
+class StateStore:
+    """A `statehouse_cluster.interfaces.StateMachine` on RocksDB, with views for readers.
+
+    After any error of an open store the node must stop.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        now_us: Callable[[], int],
+        random_bytes: Callable[[int], bytes] = token_bytes,
+        reserve_bytes: int = limits.DISK_RESERVE_BYTES_MIN,
+    ) -> None:
+        """Opens or creates the store in `directory`. Raises StoreRefused.
+
+        now_us: UTC microseconds, to stamp the groups of this node. reserve_bytes: the disk space
+        that a compaction can count on.
+        """
+        self._reserve_bytes = reserve_bytes
+        self._random_bytes = random_bytes
+        self._directory = StoreDirectory(directory)
+        self._now_us = now_us
+        self._closed = False
+        self._prepared = False
+        self._swap = Lock()
+        self._on_failure: Callable[[StoreFailed], None] = lambda failure: None
+        self._excess_us: Callable[[], int] = lambda: 0
+        self._on_leases: Callable[[list[LeaseChange]], None] = lambda changes: None
+        if not self._directory.ready:
+            make_database(self._directory)
+        if self._directory.is_outdated:
+            migrate(self._directory.database, self._directory.durable_index)
+            self._directory.mark_migrated()
+        self._database, self._state, self._configuration = open_database(
+            self._directory.database, self._directory.durable_index, reserve_bytes
+        )
+        self._engine_view = EngineView(self._database, self._state.head)
+        self._gaps = Gaps(self._state.head.commit_ts)
+        self._proven: set[Proven] = set()
+        self._access = Access()
+        self.trimming_s = 0.0
+        """How long the last step of trimming took."""
+        self.trimmed_bytes = 0
+        """About how much was trimmed since the store was opened, before compression."""
+
+    def on_failure(self, call: Callable[[StoreFailed], None]) -> None:
+        """Sets a function to call with each failure of the database, also of reads.
+
+        It runs on the failing thread, before the failure is raised there.
+        """
+        self._on_failure = call
+        self._database.on_failure(call)
+
+    def on_leases(self, call: Callable[[list[LeaseChange]], None]) -> None:
+        """Sets a function to call on the raft thread with leases that were renewed or ended."""
+        self._on_leases = call
+
+    def correct_clock(self, excess_us: Callable[[], int]) -> None:
+        """Sets a function that says how far the clock for groups is ahead; 0: not known to be."""
+        self._excess_us = excess_us
+
+    # -- For readers
+
+    @property
+    def origin(self) -> Origin:
+        """Where the history comes from."""
+        return self._state.origin
+
+    @property
+    def head(self) -> Head:
+        """The end of the applied history."""
+        return self._state.head
+
+    def view(self) -> StateView:
+        """Returns a view of the applied state; close it."""
+        with self._swap:
+            database, head = self._database, self._state.head
+            caches = self._gaps, self._proven
+            database.retain()
+        return StateView(database, head, database.release, *caches)
+
+    def access(self) -> Access:
+        """Who may do what now; the same object until that changes. For one thread only."""
+        if self._access.changed_at != self._state.head.access[0]:
+            with self.view() as view:
+                self._access = view.access_since(self._access)
+        return self._access
+
+    def copy(self, directory: Path) -> Head:
+        """Copies the state in use to the new `directory`, in seconds; returns where it ends.
+
+        Raises NotEnoughSpaceError if the disk cannot take the rows that are only in memory.
+        """
+        with self._retained() as database:
+            compaction.require_space(database, sum(database.wal_files().values()))
+            # The checkpoint would flush what is in memory, and block the interpreter meanwhile.
+            database.begin_flush()
+            while database.is_flushing():
+                time.sleep(_FLUSH_PAUSE_S)
+            database.checkpoint(directory)
+        return read_state(directory)[0].head
+
+    @contextmanager
+    def _retained(self) -> Iterator[Database]:
+        """The database in use; it stays open even if a snapshot replaces it."""
+        with self._swap:
+            database = self._database
+            database.retain()
+        try:
+            yield database
+        finally:
+            database.release()
+
+    # -- Removing erased and trimmed rows from the disk; any thread
+
+    @property
+    def database_path(self) -> Path:
+        """The database in use; it changes when a snapshot is installed."""
+        return self._database.path
+
+    @property
+    def erased_through(self) -> int:
+        """The commit_ts of the last erasure whose values are in no file of this node."""
+        return self._directory.erased_through
+
+    def size_bytes(self) -> int:
+        """The size of the files of the database in use."""
+        return self._database.size_bytes()
+
+    def compact_erased(self, after: int) -> set[Path]:
+        """Compacts the ranges of the completed erasures after this commit_ts; takes long.
+
+        Returns the files that may hold erased values until they are deleted: see `still_on_disk`.
+        Raises CompactionError.
+        """
+        with self._retained() as database:
+            prefixes = erased_prefixes(database, after)
+            ranges = [KeyRange.of_prefix(prefix) for prefix in sorted(prefixes)]
+            logs = set(database.wal_files())
+            compaction.flush(database)
+            few_ranges = ranges if len(ranges) <= _ERASED_RANGES_MAX else None
+            compaction.compact(database, Table.RECORDS, few_ranges)
+            return logs | database.obsolete_files() | self._directory.others
+
+    def compact_trimmed(self) -> set[Path]:
+        """As `compact_erased`, for all rows that retention has trimmed."""
+        with self._retained() as database:
+            compaction.flush(database)
+            for table in _TRIMMED_TABLES:
+                compaction.compact(database, table)
+            return database.obsolete_files()
+
+    def purge_obsolete_files(self) -> None:
+        """Deletes the replaced files that no reader uses any more."""
+        with self._retained() as database:
+            database.purge_obsolete_files()
+
+    def still_on_disk(self, files: set[Path]) -> set[Path]:
+        """Returns those of the files from a compaction that are yet to be deleted."""
+        with self._retained() as database:
+            database.purge_obsolete_files()
+            # A file that was being written then is part of the state now.
+            obsolete = database.obsolete_files() | set(database.wal_files())
+            return files & (obsolete | self._directory.others)
+
+    def mark_erased(self, commit_ts: int, database_path: Path) -> bool:
+        """Notes that the values of erasures up to this one are in no file of this node.
+
+        Returns False, and notes nothing, if the database that was cleared is no longer in use.
+        """
+        return self._directory.mark_erased(commit_ts, database_path)
+
+    # -- For consensus
+
+    def position(self) -> Position:
+        """Returns the last applied position; (0, 0) for a new store."""
+        return Position(self._state.index, self._state.term)
+
+    def configuration(self) -> bytes:
+        """Returns the last configuration applied or installed; b"" if there was none."""
+        return self._configuration
+
+    def now_us(self) -> int:
+        """This node's time, with which it stamps groups."""
+        return self._now_us()
+
+    def group(self, commands: Sequence[bytes], level: int = feature_levels.LEVEL_MIN) -> bytes:
+        """Builds the payload of a log entry, with this node's time."""
+        time_us = max(self._now_us() - self._excess_us(), self._state.head.committed_at_us)
+        seed = self._random_bytes(codec.SEED_BYTES)
+        erases = self._state.head.erasures > 0
+        trims = watermarks.TRIM in commands
+        return codec.encode_group(Group(time_us, tuple(commands), level, seed, erases, trims))
+
+    def apply(
+        self, entries: Sequence[Entry], position: Position, configuration: bytes | None
+    ) -> list[Sequence[Answer]]:
+        """Applies entries; returns the answers to the commands of each.
+
+        They share a batch, but for those that erase: such a step needs all that was written before,
+        and later entries need what it did.
+        """
+        groups = [(entry, codec.decode_group(entry.payload)) for entry in entries]
+        *earlier, last = batches(groups)
+        answers: list[Sequence[Answer]] = []
+        for batch in earlier:
+            reached = batch[-1][0]
+            answers += self._apply(batch, Position(reached.index, reached.term), None)
+        return answers + self._apply(last, position, configuration)
+
+    def _apply(
+        self,
+        entries: Sequence[tuple[Entry, Group]],
+        position: Position,
+        configuration: bytes | None,
+    ) -> list[Sequence[Answer]]:
+        """Applies entries in one batch."""
+        started_s = time.monotonic()
+        engine = Engine(self._engine_view)
+        index = self._state.index
+        answers: list[Sequence[Answer]] = []
+        for entry, group in entries:
+            if entry.index <= index:
+                raise InvariantViolation(f"entry {entry.index} comes after {index}")
+            index = entry.index
+            answers.append(engine.apply(group, index))
+        if position.index < index:
+            raise InvariantViolation(f"position {position.index} lies before entry {index}")
+        puts, deletes, head, latest, live, leases = engine.effects()
+        state = State(position.index, position.term, head, self._state.origin)
+        puts.append((Table.META, META_STATE, codec.encode_state(state)))
+        if configuration is not None:
+            puts.append((Table.META, META_CONFIGURATION, configuration))
+        self._database.write(puts, deletes)
+        self._engine_view.advance(head, latest)
+        # Before any view can see them.
+        self._gaps.fill(live, head.commit_ts)
+        self._state = state
+        if configuration is not None:
+            self._configuration = configuration
+        self.trimmed_bytes += engine.trimmed_bytes
+        if leases:
+            self._on_leases(leases)
+        if entries and entries[0][1].trims:
+            self.trimming_s = time.monotonic() - started_s
+        return answers
+
+    def sync(self) -> None:
+        """Makes the applied state durable; a later open refuses an earlier one."""
+        index = self._state.index
+        self._database.sync()
+        self._directory.mark_durable(index)
+
+    def prepare_checkpoint(self) -> bool:
+        """Flushes memory to disk in the background; returns whether it is done.
+
+        Otherwise `checkpoint` would do it, and block the whole interpreter meanwhile.
+        """
+        if not self._prepared:
+            self._prepared = True
+            self._database.begin_flush()
+        return not self._database.is_flushing()
+
+    def checkpoint(self, directory: Path) -> None:
+        """Copies the state to the new `directory`; `install` syncs the copy."""
+        self._prepared = False
+        self._database.checkpoint(directory)
+
+    def set_origin(self, origin: Origin) -> None:
+        """Notes that a new cluster goes on with this history."""
+        self._state = msgspec.structs.replace(self._state, origin=origin)
+        self.apply([], self.position(), None)
+
+    def install(self, directory: Path) -> None:
+        """Replaces the state by a copy, atomically and durably; moves the directory.
+
+        Raises SnapshotRefused for a damaged copy, and keeps the present state. Open views keep
+        their state.
+        """
+        # Sync before opening: RocksDB then adds and removes files, and syncs those itself.
+        _sync_copy(directory)
+        moved = self._directory.move_in(directory)
+        try:
+            database, state, configuration = open_database(
+                moved, self._state.index, self._reserve_bytes
+            )
+        except StoreRefused as error:
+            _remove_database(moved, self._on_failure)
+            raise SnapshotRefused(str(error)) from error
+        database.sync()
+        self._directory.switch(state.index)
+        database.on_failure(self._on_failure)
+        with self._swap:
+            old, self._database = self._database, database
+            self._engine_view = EngineView(database, state.head)
+            self._gaps = Gaps(state.head.commit_ts)
+            self._proven = set()
+            self._state, self._configuration = state, configuration
+        old.on_close(partial(_remove_database, old.path, self._on_failure))
+        old.release()
+
+    def close(self) -> None:
+        """Syncs and closes the store; close all views first. A second call does nothing."""
+        if self._closed:
+            return
+        self._closed = True
+        self.sync()
+        self._database.release()
+
+
+def _remove_database(path: Path, on_failure: Callable[[StoreFailed], None]) -> None:
+    try:
+        shutil.rmtree(path)
+    except OSError as error:
+        # It may hold erased values. The next start removes it.
+        on_failure(StoreFailed(f"cannot remove {path}: {error}; this node stops"))
+
+
+def _sync_copy(directory: Path) -> None:
+    try:
+        sync_tree(directory)
+    except OSError as error:
+        raise StoreFailed(f"cannot sync the copy in {directory}: {error}") from error

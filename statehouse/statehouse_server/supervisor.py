@@ -1,0 +1,31 @@
+"""Restarts background jobs that fail.
+
+For jobs that write no state. A failure of one that does stops the node: see `start_work`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from statehouse_server.logs import Log
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+_log = Log("supervisor")
+
+_BACKOFF_S_MIN: Final = 0.1
+_BACKOFF_S_MAX: Final = 30.0
+
+
+async def supervise(name: str, job: Callable[[], Awaitable[None]]) -> None:
+    """Runs `job` until it returns or is cancelled; logs each failure, and starts it again."""
+    backoff_s = _BACKOFF_S_MIN
+    while True:
+        try:
+            return await job()
+        except Exception as error:
+            _log.error("A background job failed and is restarted", cause=error, job=name)
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
