@@ -1,0 +1,48 @@
+"""Errors for optional dependencies that are not installed, with the command that installs them.
+
+The commands install from a clone, because this project does not own its names on a package index.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+
+
+class MissingDependencyError(ModuleNotFoundError):
+    """An extra or the server is not installed. The message contains the install command."""
+
+
+@contextmanager
+def requires_extra(extra: str) -> Iterator[None]:
+    """Wrap imports of the packages that an extra of `statehouse-client` provides.
+
+    Args:
+        extra: The name of the extra in `sdk/pyproject.toml`, such as "langgraph".
+
+    Raises:
+        MissingDependencyError: An import in the block did not find a third-party module.
+    """
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if isinstance(error, MissingDependencyError) or (error.name or "").startswith("statehouse"):
+            raise
+        raise MissingDependencyError(
+            f"this feature requires the '{extra}' extra (no module named {error.name!r}); "
+            f'in your clone of Statehouse, run: pip install "./sdk[{extra}]"',
+            name=error.name,
+        ) from error
+
+
+def require_server() -> None:
+    """Check that the server is installed, without importing it.
+
+    Raises:
+        MissingDependencyError: Only the client is installed.
+    """
+    if find_spec("statehouse_server") is None:
+        raise MissingDependencyError(
+            "starting a node requires the statehouse-server package; "
+            "in your clone of Statehouse, run: pip install .",
+            name="statehouse_server",
+        )
