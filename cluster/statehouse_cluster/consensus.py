@@ -16,18 +16,18 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from statehouse_cluster import joining
 from statehouse_cluster.interfaces import (
     Member,
-    MembershipRefused,
+    MembershipRejectedError,
     MemberStatus,
-    NotLeader,
+    NotLeaderError,
     Outcome,
     Role,
     Status,
 )
+from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change
-from statehouse_cluster.startup import Parts, Stopped, start_parts
+from statehouse_cluster.startup import Parts, StartupStoppedError, start_parts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -107,13 +107,13 @@ class Consensus:
         return time.monotonic() - self._heard_at
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Ticket]]) -> None:
-        """Proposes commands. The outcome of each is its result; NotLeader or Overloaded if it was
-        not proposed; or OutcomeUnknown."""
+        """Proposes commands. The outcome of each is its result; NotLeaderError or OverloadedError
+        if it was not proposed; or OutcomeUnknownError."""
         self._commands.extend(proposals)
         self._wake()
 
     def barrier(self, ticket: Ticket) -> None:
-        """Requests a linearizable read point: the applied index, or NotLeader."""
+        """Requests a linearizable read point: the applied index, or NotLeaderError."""
         self._readers.append(ticket)
         self._wake()
 
@@ -144,15 +144,15 @@ class Consensus:
     def add_member(self, peer_address: str, progress: Callable[[AddProgress], None]) -> Member:
         """Adds the node that waits at an address: it catches up, then votes. Blocks until then.
 
-        Raises NotLeader, MembershipBusy, MembershipRefused or OutcomeUnknown.
+        Raises NotLeaderError, MembershipBusyError, MembershipRejectedError or OutcomeUnknownError.
         """
-        return joining.add_member(self, self._require_parts(), peer_address, progress)
+        return learner.add_member(self, self._require_parts(), peer_address, progress)
 
     def remove_member(self, name: str) -> None:
         """Removes a member and its disk for good; blocks until that is committed.
 
-        Raises NotLeader, MembershipBusy, MembershipRefused (removing the leader itself: transfer
-        first) or OutcomeUnknown.
+        Raises NotLeaderError, MembershipBusyError, MembershipRejectedError (removing the leader
+        itself: transfer first) or OutcomeUnknownError.
         """
         self.change(Change.REMOVE, Member(name, "", "", ""))
 
@@ -165,7 +165,7 @@ class Consensus:
     def transfer(self, name: str | None) -> Member:
         """Hands leadership to a member, by default to the one that is level; blocks until then.
 
-        Raises NotLeader, MembershipBusy or MembershipRefused.
+        Raises NotLeaderError, MembershipBusyError or MembershipRejectedError.
         """
         if name is not None and name != self._settings.name:
             self._await_link(name)
@@ -174,7 +174,7 @@ class Consensus:
         target = ended.result()
         member = self.call(lambda engine: engine.configuration().get(target))
         if member is None:
-            raise MembershipRefused(f"{target} is no member any more")
+            raise MembershipRejectedError(f"{target} is no member any more")
         return member
 
     def _await_link(self, name: str) -> None:
@@ -214,7 +214,7 @@ class Consensus:
                     self._round(self._parts)
             finally:
                 self._end(self._parts)
-        except Stopped:
+        except StartupStoppedError:
             return
         except BaseException as error:
             self._on_fatal(error)
@@ -294,14 +294,14 @@ class Consensus:
         parts.close()
         parts.engine.mark_stopped()
         self._hand_out(parts.engine.take_outcomes())
-        unread = [Outcome(ticket, error=NotLeader()) for _, ticket in self._commands]
-        unread += [Outcome(ticket, error=NotLeader()) for ticket in self._readers]
+        unread = [Outcome(ticket, error=NotLeaderError()) for _, ticket in self._commands]
+        unread += [Outcome(ticket, error=NotLeaderError()) for ticket in self._readers]
         if unread:
             self._deliver(unread)
 
     def _require_parts(self) -> Parts:
         if self._parts is None:
-            raise NotLeader
+            raise NotLeaderError
         return self._parts
 
 

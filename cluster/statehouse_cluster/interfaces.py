@@ -39,7 +39,7 @@ class Offer(NamedTuple):
     position: Position
 
 
-class SnapshotRefused(Exception):
+class SnapshotRejectedError(Exception):
     """A checkpoint of another node cannot be installed; the text says why."""
 
 
@@ -92,11 +92,11 @@ class StateMachine(Protocol):
     def install(self, directory: Path) -> None:
         """Replaces the state by a checkpoint, atomically and durably; takes the directory over.
 
-        Raises SnapshotRefused if the checkpoint is unsound; the state is untouched then.
+        Raises SnapshotRejectedError if the checkpoint is unsound; the state is untouched then.
         """
 
 
-class CertificateFacts(NamedTuple):
+class CertificateInfo(NamedTuple):
     """What the certificate of a node says."""
 
     issuer: str
@@ -105,7 +105,7 @@ class CertificateFacts(NamedTuple):
     """Seconds since 1970 UTC."""
 
 
-class Bans(NamedTuple):
+class Revocations(NamedTuple):
     """Revoked certificates; another object whenever they change."""
 
     serials: frozenset[str]
@@ -117,7 +117,7 @@ class Bans(NamedTuple):
 class Certificates(Protocol):
     """How a node proves its name to the others, and checks theirs; used by any thread."""
 
-    bans: Bans
+    bans: Revocations
     """Certificates that are revoked."""
     withdrawals: int
     """How often an authority was withdrawn: connections that it vouched for must prove anew."""
@@ -128,7 +128,7 @@ class Certificates(Protocol):
     def context(self, *, accepts: bool) -> ssl.SSLContext:
         """For the next connection that this node accepts, or else opens."""
 
-    def facts(self) -> CertificateFacts:
+    def facts(self) -> CertificateInfo:
         """About the certificate of this node."""
 
 
@@ -190,23 +190,23 @@ class Status:
     """The cluster's feature level, as its log says."""
 
 
-class NotLeader(Exception):
+class NotLeaderError(Exception):
     """The command was not proposed, the read not served. `Status.leader` can."""
 
 
-class OutcomeUnknown(Exception):
+class OutcomeUnknownError(Exception):
     """Leadership was lost while the command was in flight: it may or may not be committed."""
 
 
-class Overloaded(Exception):
+class OverloadedError(Exception):
     """The queue is full; the command was not proposed."""
 
 
-class MembershipBusy(Exception):
+class MembershipBusyError(Exception):
     """Another membership change is under way, or this leader has not committed yet."""
 
 
-class MembershipRefused(Exception):
+class MembershipRejectedError(Exception):
     """The change cannot be made; the text says why and what to do."""
 
 

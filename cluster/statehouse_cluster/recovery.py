@@ -37,7 +37,7 @@ NOTE_FILE = "installing.json"
 _APPLY_ENTRIES_MAX = 64
 
 
-class Diverged(Exception):
+class DivergedError(Exception):
     """Journal and state of this node do not belong together; it must not start."""
 
 
@@ -65,7 +65,7 @@ class InstallNote:
         except FileNotFoundError:
             return None
         except msgspec.MsgspecError as error:
-            raise Diverged(
+            raise DivergedError(
                 f"{self._data / NOTE_FILE} cannot be read: {error}; remove this member and add a "
                 "new one with an empty data directory"
             ) from error
@@ -95,13 +95,13 @@ def bootstrap(journal: Journal, machine: StateMachine, founders: Configuration) 
 def reconcile(
     journal: Journal, applied: Position, note: InstallNote, report: Callable[[str], None]
 ) -> None:
-    """Makes sure that the journal holds the applied entry; raises Diverged if it cannot."""
+    """Makes sure that the journal holds the applied entry; raises DivergedError if it cannot."""
     first, last = journal.first_index, journal.last_index
     holds = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
     installing = note.read()
     if not holds:
         if installing != applied:
-            raise Diverged(
+            raise DivergedError(
                 f"the state has applied entry {applied.index} of term {applied.term}, but the "
                 f"journal holds entries {first} to {last} and not that one: one of the two was "
                 f"damaged or comes from elsewhere. {WITHOUT_JOURNAL}"

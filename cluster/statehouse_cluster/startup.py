@@ -17,14 +17,14 @@ import msgspec
 
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import WITHOUT_JOURNAL
-from statehouse_cluster.members.admission import Admission
-from statehouse_cluster.members.formation import FormationStopped, form
+from statehouse_cluster.membership.admission import Admission
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, form
 from statehouse_cluster.network.addresses import parse
 from statehouse_cluster.network.handshake import Hello, outdated
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller, WaitGate, Wakeup, offload
-from statehouse_cluster.network.probe import ProbeFailed, open_stream
+from statehouse_cluster.network.probe import ProbeError, open_stream
 from statehouse_cluster.raft import pinned
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.engine import Engine
@@ -52,11 +52,11 @@ if TYPE_CHECKING:
 _CONNECT_S = 2.0
 
 
-class Stopped(Exception):
+class StartupStoppedError(Exception):
     """The node was stopped while it started."""
 
 
-class StartRefused(Exception):
+class StartupError(Exception):
     """The node cannot start with these settings and this data; the text says what to do."""
 
 
@@ -140,8 +140,8 @@ def start_parts(
 ) -> Parts:
     """Starts a node until it can run rounds.
 
-    Raises Stopped, StartRefused, FormationRefused, IdentityRefused, JournalDamaged, Diverged or
-    OSError; each says in words what happened and what to do.
+    Raises StartupStoppedError, StartupError, BootstrapError, IdentityError,
+    JournalCorruptError, DivergedError or OSError; each says in words what happened and what to do.
     """
     pinned.check()
     identity = identify(settings)
@@ -156,16 +156,15 @@ def start_parts(
 
 
 def identify(settings: ClusterSettings) -> Identity:
-    """Who this node is; StartRefused if it may not take part any more, or IdentityRefused."""
+    """Who this node is; StartupError if it may not take part any more, or IdentityError."""
     identity = settings.directory.identify(settings.name)
     if identity.removed:
-        raise StartRefused(
-            f"{settings.name} was removed from cluster {identity.cluster_id}; if nobody removed "
-            "it, run `statehoused reinstate` with its settings; else empty its data directory, "
-            "start it with --join and add it"
+        raise StartupError(
+            f"{settings.name} was removed from cluster {identity.cluster_id}; to add it again, "
+            "empty its data directory and start it with --join"
         )
     if identity.old_copy:
-        raise StartRefused(identity.old_copy)
+        raise StartupError(identity.old_copy)
     return identity
 
 
@@ -181,7 +180,7 @@ def open_disk(
     """Opens journal and state, and brings them together.
 
     The start is counted, with `boot_id` or a random one, before any message can leave.
-    Raises StartRefused, JournalDamaged, Diverged or OSError.
+    Raises StartupError, JournalCorruptError, DivergedError or OSError.
     """
     directory = settings.directory
     _require_journal(identity, directory, files)
@@ -192,7 +191,7 @@ def open_disk(
     applied = machine.position().index
     required = configuration_on_disk(journal, applied, machine.configuration()).level
     if required > settings.level:
-        raise StartRefused(outdated(settings.name, settings.level, required))
+        raise StartupError(outdated(settings.name, settings.level, required))
     boots = identity.boots.started(
         boot_id or secrets.token_hex(8), journal.term, journal.last_index
     )
@@ -222,7 +221,7 @@ def _listen(settings: ClusterSettings) -> socket.socket | None:
     try:
         return open_listener(address.host, address.port)
     except OSError as error:
-        raise StartRefused(
+        raise StartupError(
             f"cannot listen for peers on {settings.peer_listen}: {error.strerror or error}; stop "
             "what uses the address, or choose another one"
         ) from error
@@ -237,7 +236,7 @@ def _belong(
 ) -> Identity:
     if identity.cluster_id or settings.join:
         if listener is None and (settings.join or len(identity.bound_members) > 1):
-            raise StartRefused(
+            raise StartupError(
                 f"{settings.name} belongs to a cluster and needs an address for its peers; give "
                 "the one it had as --peer-listen"
             )
@@ -254,8 +253,8 @@ def _belong(
             report=report,
             certificates=settings.certificates,
         )
-    except FormationStopped as error:
-        raise Stopped from error
+    except BootstrapStoppedError as error:
+        raise StartupStoppedError from error
 
 
 def _assemble(
@@ -342,9 +341,9 @@ def _admission(
 
 
 def _require_journal(identity: Identity, directory: DataDirectory, files: Files) -> None:
-    """StartRefused if the journal is lost: the node has forgotten its votes with it."""
+    """StartupError if the journal is lost: the node has forgotten its votes with it."""
     if identity.begun and not files.list_directory(directory.journal):
-        raise StartRefused(
+        raise StartupError(
             f"{directory.journal} is empty, but {identity.name} has run before: its journal is "
             f"lost. {WITHOUT_JOURNAL}"
         )
@@ -359,7 +358,7 @@ def _open_snapshot(
     try:
         address = admission.address_of(leader)
         connection, reply = open_stream(address, hello, _CONNECT_S, certificates)
-    except (ProbeFailed, KeyError) as error:
+    except (ProbeError, KeyError) as error:
         raise ConnectionError(str(error)) from error
     if not reply.ok:
         connection.close()

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import os
 import socket
-import threading
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -19,19 +17,14 @@ from statehouse._backup_format import BackupRefused
 from statehouse._ca import Authority, AuthorityRefused
 from statehouse._x509 import AUTHORITY_DAYS
 from statehouse_cluster import recovery
-from statehouse_cluster.disk.files import RealFiles
-from statehouse_cluster.disk.identity import IdentityRefused
-from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import JournalDamaged
-from statehouse_cluster.members.founding import FormationRefused
-from statehouse_cluster.members.reinstatement import reinstate as reinstate_node
-from statehouse_cluster.network.certificates import CertificatesRefused, NodeCertificates
-from statehouse_cluster.network.incoming import open_listener
-from statehouse_cluster.network.names import Names
+from statehouse_cluster.disk.identity import IdentityError
+from statehouse_cluster.disk.record import JournalCorruptError
+from statehouse_cluster.membership.bootstrap_rules import BootstrapError
+from statehouse_cluster.network.cert_identity import Names
+from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
 from statehouse_server import addresses, config, process
 from statehouse_server.logs import Log
-from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import force_new_cluster as new_cluster
 from statehouse_server.recovery import restore as restoring
 from statehouse_server.recovery.repeat_erasures import read_list
@@ -40,8 +33,6 @@ from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
-
-    from statehouse_cluster.raft.configuration import Configuration
 
     from statehouse_server.core.codec import Head
 
@@ -52,15 +43,15 @@ _EPOCH_MAX = 2**52
 
 _REFUSALS = (
     BackupRefused,
-    CertificatesRefused,
-    FormationRefused,
-    IdentityRefused,
-    JournalDamaged,
+    CertificateError,
+    BootstrapError,
+    IdentityError,
+    JournalCorruptError,
     OSError,
     StoreFailed,
     StoreRefused,
     new_cluster.RecoveryRefused,
-    recovery.Diverged,
+    recovery.DivergedError,
 )
 
 
@@ -134,13 +125,13 @@ def secured(settings: config.NodeConfig) -> config.NodeConfig:
             # The node may have another address than before.
             Authority(folder, now, AUTHORITY_DAYS).make_node(settings.name, hosts)
     except AuthorityRefused as error:
-        raise CertificatesRefused(str(error)) from None
+        raise CertificateError(str(error)) from None
     _log.info("This node secures itself; clients need", credentials=folder / "admin.toml")
     return dataclasses.replace(settings, secure=str(folder / settings.name))
 
 
 def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
-    """The certificates of a node, if it has some; raises CertificatesRefused."""
+    """The certificates of a node, if it has some; raises CertificateError."""
     if not settings.secure:
         return None
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
@@ -372,57 +363,3 @@ def _shown(head: Head) -> str:
     age_s = max(0, _now_us() - head.committed_at_us) // 1_000_000
     hours, minutes = age_s // 3600, age_s % 3600 // 60
     return f"{head.commit_ts} of {moment:%Y-%m-%d %H:%M:%SZ}, {hours} h {minutes} min ago"
-
-
-@click.command()
-@settings
-def reinstate(file: Path | None, **flags: object) -> None:
-    """Lets a node start again that took itself for removed, if its cluster never removed it.
-
-    Run it with the settings of the node, on every member that refuses to start, at the same time:
-    they tell each other which members their disks know. Nothing is changed without a majority.
-    """
-    settings = load(file, flags).config
-    process.prepare()
-    try:
-        files = NodeFiles(settings.data_dir, settings.name, now_us=_now_us)
-        try:
-            _reinstate(files, settings)
-        finally:
-            files.close()
-    except _REFUSALS as error:
-        raise click.ClickException(str(error)) from None
-
-
-def _reinstate(files: NodeFiles, settings: config.NodeConfig) -> None:
-    directory, name, peer_address = files.directory, settings.name, settings.peer_address
-    identity = directory.identify(name)
-    if not identity.removed:
-        click.echo(f"{name} is not recorded as removed: start it as usual")
-        return
-    configuration = _configuration(files)
-    with contextlib.ExitStack() as stack:
-        listener = None
-        if peer_address:
-            address = addresses.parse(peer_address)
-            listener = stack.enter_context(open_listener(address.host, address.port))
-        stop = threading.Event()
-        reinstate_node(
-            directory,
-            identity,
-            configuration,
-            listener,
-            stop=stop,
-            report=click.echo,
-            certificates=certificates(settings),
-        )
-    click.echo(f"{name} is still a member of cluster {identity.cluster_id}: start it now")
-
-
-def _configuration(files: NodeFiles) -> Configuration:
-    journal = Journal.open(files.directory.journal, RealFiles(), report=click.echo)
-    try:
-        applied = files.store.position().index
-        return recovery.configuration_on_disk(journal, applied, files.store.configuration())
-    finally:
-        journal.close()

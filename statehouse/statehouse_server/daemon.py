@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING
 
 import click
 from statehouse_cluster.consensus import Consensus
-from statehouse_cluster.disk.identity import DirectoryInUse, IdentityRefused
-from statehouse_cluster.disk.record import JournalDamaged
-from statehouse_cluster.members.founding import FormationRefused
-from statehouse_cluster.network.certificates import WRONG_TIMES, CertificatesRefused
-from statehouse_cluster.recovery import Diverged
+from statehouse_cluster.disk.identity import DirectoryInUseError, IdentityError
+from statehouse_cluster.disk.record import JournalCorruptError
+from statehouse_cluster.membership.bootstrap_rules import BootstrapError
+from statehouse_cluster.network.certificates import WRONG_TIMES, CertificateError
+from statehouse_cluster.recovery import DivergedError
 from statehouse_cluster.settings import Bounds, ClusterSettings
-from statehouse_cluster.startup import StartRefused
+from statehouse_cluster.startup import StartupError
 
 from statehouse_server import addresses, cli, config, logs, process
 from statehouse_server.core import limits
@@ -87,12 +87,12 @@ _log = logs.Log("daemon")
 
 _REFUSALS = (
     BindError,
-    CertificatesRefused,
-    Diverged,
-    FormationRefused,
-    IdentityRefused,
-    JournalDamaged,
-    StartRefused,
+    CertificateError,
+    DivergedError,
+    BootstrapError,
+    IdentityError,
+    JournalCorruptError,
+    StartupError,
     StoreRefused,
 )
 """Reasons why a node cannot start that are not bugs; each text explains itself."""
@@ -365,7 +365,7 @@ def exit_code_of(error: BaseException) -> int:
         # The clock may be set after the start, and new certificates may come.
         early = isinstance(cause, SSLCertVerificationError) and cause.verify_code in WRONG_TIMES
         # RocksDB reports errors of the system as text.
-        if taken or early or isinstance(cause, DirectoryInUse) or _NO_SPACE in str(cause):
+        if taken or early or isinstance(cause, DirectoryInUseError) or _NO_SPACE in str(cause):
             return EXIT_TRY_LATER
         cause = cause.__cause__
     return EXIT_REFUSED
@@ -389,7 +389,6 @@ def _say(sentence: str) -> None:
 
 
 main.add_command(cli.recover)
-main.add_command(cli.reinstate)
 main.add_command(cli.restore)
 
 if __name__ == "__main__":

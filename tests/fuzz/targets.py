@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from google.protobuf.message import DecodeError
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import JournalDamaged
+from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.network import handshake, wire
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration
@@ -142,7 +142,7 @@ def journal_file(data: bytes) -> None:
     size = disk.size(handle)
     disk.write(handle, draw.randrange(size), data[: draw.randrange(1, 64)])
     disk.close(handle)
-    with contextlib.suppress(JournalDamaged):
+    with contextlib.suppress(JournalCorruptError):
         Journal.open(directory, disk, report=lambda line: None).close()
 
 

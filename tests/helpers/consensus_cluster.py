@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING
 from statehouse.testing.processes import free_base_port
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DataDirectory
-from statehouse_cluster.interfaces import LEVEL_MIN, NotLeader, Outcome, OutcomeUnknown, Position
+from statehouse_cluster.interfaces import (
+    LEVEL_MIN,
+    NotLeaderError,
+    Outcome,
+    OutcomeUnknownError,
+    Position,
+)
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
@@ -249,9 +255,9 @@ class Cluster:
                 if is_open and leader.barrier() and word in leader.machine.words:
                     return leader.machine.words.index(word) + 1
                 return leader.say(word)
-            except NotLeader:
+            except NotLeaderError:
                 return None
-            except OutcomeUnknown:
+            except OutcomeUnknownError:
                 is_open = True
                 return None
 

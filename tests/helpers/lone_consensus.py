@@ -13,11 +13,11 @@ from statehouse_cluster.interfaces import (
     AddProgress,
     Entry,
     Member,
-    MembershipRefused,
+    MembershipRejectedError,
     MemberStatus,
-    NotLeader,
+    NotLeaderError,
     Outcome,
-    OutcomeUnknown,
+    OutcomeUnknownError,
     Position,
     Role,
     Status,
@@ -86,7 +86,7 @@ class LoneConsensus:
         self.proposed += 1
         if not self._status.ready or self.refuse_proposals:
             self.refuse_proposals = max(0, self.refuse_proposals - 1)
-            self._end(Outcome(ticket, error=NotLeader()))
+            self._end(Outcome(ticket, error=NotLeaderError()))
             return
         self.index += 1
         payload = self.machine.group([command], self._status.level)
@@ -94,7 +94,7 @@ class LoneConsensus:
         ((answer,),) = self.machine.apply([entry], Position(self.index, 1), None)
         if self.lose_answers:
             self.lose_answers -= 1
-            self._end(Outcome(ticket, error=OutcomeUnknown()))
+            self._end(Outcome(ticket, error=OutcomeUnknownError()))
         else:
             self._end(Outcome(ticket, result=answer))
 
@@ -107,18 +107,18 @@ class LoneConsensus:
         if self._status.ready and self.confirms_reads:
             self._end(Outcome(ticket, result=self.index))
         else:
-            self._end(Outcome(ticket, error=NotLeader()))
+            self._end(Outcome(ticket, error=NotLeaderError()))
 
     def add_member(self, peer_address, progress):
         if peer_address.endswith(":9"):
-            raise MembershipRefused(f"no node answers at {peer_address}")
+            raise MembershipRejectedError(f"no node answers at {peer_address}")
         for phase in ("preparing", "snapshot", "catching up", "voting"):
             progress(AddProgress(phase, 1, 2, 3, self.other))
         return self.other
 
     def remove_member(self, name):
         if name != self.other.name:
-            raise MembershipRefused(f"{name} is no member")
+            raise MembershipRejectedError(f"{name} is no member")
 
     def transfer(self, name):
         self.transferred.append(name)

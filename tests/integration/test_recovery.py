@@ -132,7 +132,7 @@ def test_a_cluster_that_lives_is_not_lost(lost, tmp_path):
     assert not (tmp_path / "x").exists()
 
 
-def test_nodes_that_took_themselves_for_removed_come_back_together(lost, tmp_path):
+def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost, tmp_path):
     cluster, *_ = lost
     cluster.start()
     cluster.stop()
@@ -142,30 +142,6 @@ def test_nodes_that_took_themselves_for_removed_come_back_together(lost, tmp_pat
         directory.close()
     started = cluster.spawn(1)
     eventually(lambda: cluster.node(1).pid() is None, what=f"the end of {started}")
-    assert "run `statehoused reinstate`" in cluster.node(1).log.read_text()
+    assert "n1 was removed from cluster" in cluster.node(1).log.read_text()
     refused = recover("--from", cluster.node(1).data, "--new-cluster", "--data", tmp_path / "x")
     assert "n1 is recorded as removed" in refused.stderr
-    reinstate = [*DAEMON, "reinstate", "--name"]
-    commands = [
-        [*reinstate, node.name, "--data", str(node.data), "--peer-listen", node.peer_address]
-        for node in cluster.nodes
-    ]
-    running = [subprocess.Popen(each, stdout=subprocess.PIPE, text=True) for each in commands]
-
-    def have_ended() -> bool:
-        left = [process for process in running if process.poll() is None]
-        for node, process in zip(cluster.nodes, running, strict=True):
-            if left and process not in left and node.pid() is None:
-                # As it said. Whoever comes late gets no answer but from nodes that run.
-                cluster.spawn(node.number)
-        return not left
-
-    eventually(have_ended, timeout_s=120, what="the end of all three")
-    said = [process.communicate()[0] for process in running]
-    assert all("is still a member of cluster" in text for text in said), said
-    cluster.stop()
-    again = subprocess.run(commands[0], capture_output=True, text=True, check=True, timeout=60)
-    assert again.stdout == "n1 is not recorded as removed: start it as usual\n"
-    cluster.start()
-    with cluster.client() as client:
-        assert client.get_state("scout", "step").value == COMMITS - 1

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import NotLeader, OutcomeUnknown, Overloaded
+from statehouse_cluster.interfaces import NotLeaderError, OutcomeUnknownError, OverloadedError
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import (
@@ -146,7 +146,7 @@ class Clients:
 
     def _write_ended(self, request: Request, outcome: Outcome) -> None:
         checker, operation, answer = self._world.checker, request.operation, outcome.result
-        if isinstance(outcome.error, OutcomeUnknown):
+        if isinstance(outcome.error, OutcomeUnknownError):
             return
         operation.returned_at_ns = self._world.now_ns
         if outcome.error is None and isinstance(answer, Committed):
@@ -161,14 +161,14 @@ class Clients:
             self._world.mark("client forgotten by the cluster")
             if request.client_id == self._client_id:
                 self._renew()
-        elif isinstance(outcome.error, NotLeader | Overloaded):
+        elif isinstance(outcome.error, NotLeaderError | OverloadedError):
             operation.outcome = FAILED
             checker.refused(request.command)
         else:
             raise Violation(f"a write ended with {outcome.error!r}")
 
     def _read_ended(self, node: SimulatedNode, request: Request, outcome: Outcome) -> None:
-        if isinstance(outcome.error, NotLeader):
+        if isinstance(outcome.error, NotLeaderError):
             return
         if outcome.error is not None:
             raise Violation(f"a read ended with {outcome.error!r}")

@@ -9,7 +9,7 @@ import msgspec
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.founding import cluster_id_of
+from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.settings import ClusterSettings
 
 from tests.simulation.files import SimulatedFiles
@@ -72,7 +72,7 @@ class SimulatedDisk:
         return Member(name, self.uuid, settings.peer_listen, settings.client_address)
 
     def join_founders(self, name: str, members: tuple[Member, ...]) -> None:
-        """Belongs to the cluster of `members` from now on, as formation.py leaves it."""
+        """Belongs to the cluster of `members` from now on, as bootstrap.py leaves it."""
         directory = self.settings(name).directory
         identity = directory.identify(name)
         cluster_id = cluster_id_of(members)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Any
 
-    from statehouse_cluster.members.admission import Admission
+    from statehouse_cluster.membership.admission import Admission
     from statehouse_cluster.network.handshake import Hello, HelloReply
 
     from tests.simulation.network import Connection, Network

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from statehouse_cluster import joining
-from statehouse_cluster.interfaces import Member, MembershipBusy, MembershipRefused, NotLeader
+from statehouse_cluster.interfaces import (
+    Member,
+    MembershipBusyError,
+    MembershipRejectedError,
+    NotLeaderError,
+)
+from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change, majority
 
 if TYPE_CHECKING:
@@ -108,11 +113,11 @@ class MemberFaults:
     def _learn(
         self, leader: SimulatedNode, engine: Engine, node: SimulatedNode, request: Request
     ) -> None:
-        """As joining.py does: replicate, and let it vote once it is near."""
+        """As learner.py does: replicate, and let it vote once it is near."""
         del self._world.clients.open[request]
         try:
-            joining.begin(engine, leader.parts, node.member)
-        except (NotLeader, MembershipBusy, MembershipRefused):
+            learner.begin(engine, leader.parts, node.member)
+        except (NotLeaderError, MembershipBusyError, MembershipRejectedError):
             self._learning = None
             return
         give_up_at = self._world.now + _LEARNER_PATIENCE_S

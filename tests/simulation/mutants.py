@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from statehouse_cluster import startup
-from statehouse_cluster.members import admission, recognition
+from statehouse_cluster.membership import admission, rollback_detection
 from statehouse_cluster.raft import rules
 from statehouse_cluster.raft.barrier import ReadIndex
 from statehouse_cluster.raft.engine import Engine
@@ -275,14 +275,14 @@ _ALL += (
     ),
     _one(
         "an older copy is taken back",
-        recognition,
+        rollback_detection,
         "forgotten",
         "if seen.count > boots.count:",
         'if True:\n        return ""\n    if seen.count > boots.count:',
     ),
     _one(
         "a copy speaks for its member",
-        recognition.Recognition,
+        rollback_detection.RollbackDetector,
         "check",
         "if boot == seen.boot:",
         "if True:",

@@ -14,10 +14,14 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from statehouse_cluster import startup
-from statehouse_cluster.disk.identity import IdentityRefused
-from statehouse_cluster.disk.record import JournalFailed
+from statehouse_cluster.disk.identity import IdentityError
+from statehouse_cluster.disk.record import JournalFailedError
 from statehouse_cluster.interfaces import LEVEL_MIN, Member
-from statehouse_cluster.members.admission import Admission, OldCopy, Outdated
+from statehouse_cluster.membership.admission import (
+    Admission,
+    OutdatedNodeError,
+    StaleDataDirectoryError,
+)
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.engine import Engine
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
@@ -152,11 +156,11 @@ class SimulatedNode:
         except Crash:
             self.lose_power()
             self._world.restart_later(self)
-        except (OSError, JournalFailed):
+        except (OSError, JournalFailedError):
             self._world.mark("start failed by its disk")
             self.end()
             self._world.restart_later(self)
-        except (startup.StartRefused, IdentityRefused) as refusal:
+        except (startup.StartupError, IdentityError) as refusal:
             if "feature level" in str(refusal):
                 self._need_later_program()
                 return
@@ -390,16 +394,16 @@ class SimulatedNode:
             self.lose_power()
             self._world.restart_later(self)
             return
-        except Outdated:
+        except OutdatedNodeError:
             self._need_later_program()
             return
-        except OldCopy:
+        except StaleDataDirectoryError:
             self._world.mark("old copy refused")
             self._world.checker.old_copy(self.label, is_one=bool(self.disk.refused_by))
             self.disk.is_refused = True
             self.end()
             return
-        except (OSError, JournalFailed, StoreFailed):
+        except (OSError, JournalFailedError, StoreFailed):
             self._world.mark("stopped by an error of its disk")
             self._world.random.choice((self.end, self.lose_power))()
             self._world.restart_later(self)

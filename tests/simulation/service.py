@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from statehouse._transport.status_codes import refusal_from_details
-from statehouse_cluster.interfaces import NotLeader, Role
+from statehouse_cluster.interfaces import NotLeaderError, Role
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import codec
@@ -170,7 +170,7 @@ def _hint(engine: Engine) -> LeaderHint | None:
 
 
 def _refusal(node: SimulatedNode, error: Exception) -> Failure:
-    if isinstance(error, NotLeader) and node.engine is not None:
+    if isinstance(error, NotLeaderError) and node.engine is not None:
         return _not_leading(node.engine)
     failure = translation.failure_of(error)
     if failure is None:

@@ -6,7 +6,7 @@ import pytest
 from pysyncobj.journal import MetaStorer
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Position
-from statehouse_cluster.recovery import Diverged, InstallNote, reconcile
+from statehouse_cluster.recovery import DivergedError, InstallNote, reconcile
 
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.scripted import wrote
@@ -120,7 +120,7 @@ def test_stock_acknowledges_alone_after_its_log_was_lost(play, tmp_path):
 def test_ours_refuses_to_start_without_the_entries_it_applied():
     disk = SimulatedFiles()
     journal = Journal.open(Path("/disk/journal"), disk, report=lambda line: None)
-    with pytest.raises(Diverged, match="has applied entry 50 of term 3"):
+    with pytest.raises(DivergedError, match="has applied entry 50 of term 3"):
         reconcile(
             journal, Position(50, 3), InstallNote(Path("/disk"), disk), report=lambda line: None
         )

@@ -207,7 +207,7 @@ class World:
             shutil.rmtree(self._folder)
 
     def _found(self) -> None:
-        """Nothing fails yet: formation.py has attackers of its own."""
+        """Nothing fails yet: bootstrap.py has attackers of its own."""
         for number in range(1, self.options.nodes + 1):
             self.add_host(f"n{number}")
         founders = list(self.nodes.values())

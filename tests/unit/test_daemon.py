@@ -9,7 +9,7 @@ import socket
 
 import pytest
 from click.testing import CliRunner
-from statehouse_cluster.startup import StartRefused
+from statehouse_cluster.startup import StartupError
 from statehouse_server import addresses, daemon
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreRefused
@@ -24,9 +24,9 @@ def caused_by(error, number):
     ("error", "code"),
     [
         (OSError(errno.ENOSPC, "full"), daemon.EXIT_TRY_LATER),
-        (caused_by(StartRefused("port"), errno.EADDRINUSE), daemon.EXIT_TRY_LATER),
-        (caused_by(StartRefused("address"), errno.EADDRNOTAVAIL), daemon.EXIT_TRY_LATER),
-        (caused_by(StartRefused("address"), errno.EACCES), daemon.EXIT_REFUSED),
+        (caused_by(StartupError("port"), errno.EADDRINUSE), daemon.EXIT_TRY_LATER),
+        (caused_by(StartupError("address"), errno.EADDRNOTAVAIL), daemon.EXIT_TRY_LATER),
+        (caused_by(StartupError("address"), errno.EACCES), daemon.EXIT_REFUSED),
         (StoreRefused(f"IO error: {os.strerror(errno.ENOSPC)}: 000012.log"), daemon.EXIT_TRY_LATER),
         (StoreRefused("damaged"), daemon.EXIT_REFUSED),
     ],

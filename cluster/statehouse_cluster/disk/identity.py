@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from statehouse_cluster.disk.boots import Boots, LastSeen
 from statehouse_cluster.disk.files import RealFiles, read_whole, write_durably
+from statehouse_cluster.disk.incarnation import Boots, LastSeen
 from statehouse_cluster.interfaces import Member
 
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ _ADVICE: Final = (
 )
 
 
-class IdentityRefused(Exception):
+class IdentityError(Exception):
     """This node cannot use the data directory; the text says why and what to do."""
 
 
-class IdentityDamaged(IdentityRefused):
+class IdentityCorruptError(IdentityError):
     """identity.json is damaged, or missing beside data."""
 
     def __init__(self, path: Path, what: str) -> None:
@@ -55,7 +55,7 @@ class IdentityDamaged(IdentityRefused):
         self.path = path
 
 
-class DirectoryInUse(IdentityRefused):
+class DirectoryInUseError(IdentityError):
     """Another process has the data directory open."""
 
     def __init__(self, path: Path, process: str) -> None:
@@ -65,7 +65,7 @@ class DirectoryInUse(IdentityRefused):
         )
 
 
-class AccessRefused(IdentityRefused):
+class DirectoryPermissionError(IdentityError):
     """Another user has made files in the data directory, as whoever restores a backup as root."""
 
     def __init__(self, path: Path, file: Path) -> None:
@@ -130,7 +130,8 @@ class DataDirectory:
     def open(cls, path: Path, files: Files | None = None) -> DataDirectory:
         """Creates the directory and its missing parts, and locks it.
 
-        DirectoryInUse if another process, or another object of this one, has it; AccessRefused.
+        DirectoryInUseError if another process, or another object of this one, has it;
+        DirectoryPermissionError.
         """
         files = files or RealFiles()
         files.make_directory(path)
@@ -140,12 +141,12 @@ class DataDirectory:
             own = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
             for file in chain(own, *(part.rglob("*") for part in own)):
                 if file.exists() and not os.access(file, os.R_OK | os.W_OK):
-                    raise AccessRefused(path, file)
+                    raise DirectoryPermissionError(path, file)
             for part in LAYOUT:
                 files.make_directory(path / part)
             files.sync_directory(path)
             files.sync_directory(path.parent)
-        except (OSError, AccessRefused):
+        except (OSError, DirectoryPermissionError):
             os.close(lock)
             raise
         return cls(path, lock, files)
@@ -173,28 +174,28 @@ class DataDirectory:
     def identify(self, name: str) -> Identity:
         """The stored identity, made durably if the directory is new.
 
-        IdentityRefused if the directory is of a node of another name; IdentityDamaged.
+        IdentityError if the directory is of a node of another name; IdentityCorruptError.
         """
         identity = self.load()
         if identity is None:
             identity = new_identity(name)
             self.store(identity)
         if identity.name != name:
-            raise IdentityRefused(
+            raise IdentityError(
                 f"data directory {self.path} belongs to node {identity.name!r}, not {name!r}; "
                 "start each node with the directory that was made for it"
             )
         return identity
 
     def load(self) -> Identity | None:
-        """The stored identity; None for a directory without any data; IdentityDamaged."""
+        """The stored identity; None for a directory without any data; IdentityCorruptError."""
         path = self.path / IDENTITY_FILE
         try:
             return _decode(path, read_whole(self.files, path))
         except FileNotFoundError:
             pass
         if any(self.files.list_directory(self.path / part) for part in _DATA):
-            raise IdentityDamaged(
+            raise IdentityCorruptError(
                 path,
                 "is missing, but there is data beside it: if a restore was broken off, give that "
                 "command again; else it is damaged",
@@ -216,7 +217,7 @@ def _take_lock(path: Path) -> int:
     try:
         lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except PermissionError:
-        raise AccessRefused(path, path / LOCK_FILE) from None
+        raise DirectoryPermissionError(path, path / LOCK_FILE) from None
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.ftruncate(lock, 0)
@@ -224,7 +225,7 @@ def _take_lock(path: Path) -> int:
     except BlockingIOError as error:
         process = os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"
         os.close(lock)
-        raise DirectoryInUse(path, process) from error
+        raise DirectoryInUseError(path, process) from error
     except OSError:
         os.close(lock)
         raise
@@ -241,7 +242,7 @@ def _decode(path: Path, data: bytes) -> Identity:
     try:
         version = msgspec.json.decode(data, type=dict)["format_version"]
         if version not in _READABLE_VERSIONS:
-            raise IdentityRefused(
+            raise IdentityError(
                 f"{path} has format version {version!r}, this release reads "
                 f"{' and '.join(map(str, _READABLE_VERSIONS))}; "
                 "start the node with the release that wrote it"
@@ -249,10 +250,10 @@ def _decode(path: Path, data: bytes) -> Identity:
         stored = msgspec.json.decode(data, type=_Stored)
         identity = msgspec.json.decode(stored.identity, type=Identity)
     except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
-        raise IdentityDamaged(path, f"cannot be read ({error})") from error
+        raise IdentityCorruptError(path, f"cannot be read ({error})") from error
     # Of the text, not of the object: a release with more fields would write another text.
     if _digest(msgspec.json.format(bytes(stored.identity), indent=-1)) != stored.sha256:
-        raise IdentityDamaged(path, "does not match its checksum")
+        raise IdentityCorruptError(path, "does not match its checksum")
     return identity
 
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
 from statehouse_cluster.disk.files import at_once
 from statehouse_cluster.disk.opening import BASE_PAYLOAD, open_directory
-from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailed
+from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
 from statehouse_cluster.disk.segment import Segment
 from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote
 
@@ -46,8 +46,8 @@ class Journal:
     """A log of entries with dense indexes and terms that never decrease, and the vote.
 
     A call that makes no sense raises ValueError, or IndexError for a missing entry, and changes
-    nothing. After an OSError or JournalDamaged every call raises JournalFailed; properties keep
-    their last values.
+    nothing. After an OSError or JournalCorruptError every call raises JournalFailedError;
+    properties keep their last values.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Journal:
 
         segment_bytes: a segment of this size takes no more entries. cache_bytes: memory for entries
         that are on the disk. report: gets a line for each trace of a crash that was cleared away.
-        Raises OSError, or JournalDamaged, and then nothing was changed.
+        Raises OSError, or JournalCorruptError, and then nothing was changed.
         """
         opened = open_directory(directory, files, report)
         return cls(directory, files, opened, segment_bytes=segment_bytes, cache_bytes=cache_bytes)
@@ -341,7 +341,7 @@ class Journal:
 
     def _check_usable(self) -> None:
         if not self._usable:
-            raise JournalFailed(self._directory, self._failure)
+            raise JournalFailedError(self._directory, self._failure)
 
     def _check_holds(self, index: int) -> None:
         self._check_usable()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.files import ASIDE_SUFFIX
-from statehouse_cluster.disk.record import JournalDamaged
+from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.disk.segment import Segment, parse_segment_name
 from statehouse_cluster.disk.vote import VOTE_NAME, Vote, load_vote, store_vote
 
@@ -40,7 +40,7 @@ class Opened(NamedTuple):
 
 
 def open_directory(directory: Path, files: Files, report: Callable[[str], None]) -> Opened:
-    """Raises JournalDamaged or OSError; `report` gets a line for everything cleared away."""
+    """Raises JournalCorruptError or OSError; `report` gets a line for everything cleared away."""
     files.make_directory(directory)
     files.sync_directory(directory.parent)
     files.sync_directory(directory)
@@ -48,7 +48,7 @@ def open_directory(directory: Path, files: Files, report: Callable[[str], None])
     on_disk = {name: parsed for name in names if (parsed := parse_segment_name(name)) is not None}
     if on_disk:
         if VOTE_NAME not in names:
-            raise JournalDamaged(directory / VOTE_NAME, 0, "the file is missing")
+            raise JournalCorruptError(directory / VOTE_NAME, 0, "the file is missing")
         vote = load_vote(files, directory)
         generation = max(parsed[0] for parsed in on_disk.values())
         bases = sorted(base for of, base in on_disk.values() if of == generation)
@@ -69,7 +69,7 @@ def _vote_of_new(directory: Path, names: list[str], files: Files) -> Vote:
     if VOTE_NAME not in names:
         store_vote(files, directory, vote)
     elif load_vote(files, directory) != vote:
-        raise JournalDamaged(directory, 0, "there is a vote, but no segment of the log")
+        raise JournalCorruptError(directory, 0, "there is a vote, but no segment of the log")
     return vote
 
 
@@ -82,14 +82,14 @@ def _load(
         segment = Segment(directory, generation, base_index)
         if segments and segments[-1].last_index + 1 != base_index:
             what = f"entry {base_index} begins this file, but {segments[-1].last_index} is before"
-            raise JournalDamaged(segment.path, 0, what)
+            raise JournalCorruptError(segment.path, 0, what)
         last = base_index == bases[-1]
         content, torn = segment.load(files, last=last)
         if len(segment) == 0 and not (last and segments):
-            raise JournalDamaged(segment.path, segment.size_bytes, "the file has no entry")
+            raise JournalCorruptError(segment.path, segment.size_bytes, "the file has no entry")
         if len(segment) and segment.term_at(base_index) < term:
             what = f"entry {base_index} has a term below the {term} of the entry before"
-            raise JournalDamaged(segment.path, segment.size_bytes, what)
+            raise JournalCorruptError(segment.path, segment.size_bytes, what)
         if len(segment):
             term = segment.term_at(segment.last_index)
         if torn:

@@ -22,7 +22,7 @@ WITHOUT_JOURNAL = (
 """What to do when only the journal is lost or damaged."""
 
 
-class JournalDamaged(Exception):
+class JournalCorruptError(Exception):
     """The disk does not hold what was written to it; `offset` is in bytes, `what` in words."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
@@ -35,7 +35,7 @@ class JournalDamaged(Exception):
         self.what = what
 
 
-class JournalFailed(Exception):
+class JournalFailedError(Exception):
     """The journal failed before, or was closed, and takes no more calls."""
 
     def __init__(self, directory: Path, cause: BaseException | None) -> None:

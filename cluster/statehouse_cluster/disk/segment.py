@@ -19,7 +19,7 @@ from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.files import at_once, read_whole, write_durably
 from statehouse_cluster.disk.record import (
     Fault,
-    JournalDamaged,
+    JournalCorruptError,
     encode_record,
     later_batch,
     read_record,
@@ -146,7 +146,7 @@ class Segment:
     def read(self, files: Files, index: int) -> list[LogEntry]:
         """The entry, and those behind it that the same read brought.
 
-        Raises JournalDamaged if the disk no longer holds what was written.
+        Raises JournalCorruptError if the disk no longer holds what was written.
         """
         place = index - self.base_index
         start = self._offsets[place]
@@ -158,7 +158,7 @@ class Segment:
             record = read_record(data, at, offset=start, seed=self._seed)
             expected = (self.base_index + place, self._terms[place])
             if isinstance(record, Fault) or (record.index, record.term) != expected:
-                raise JournalDamaged(
+                raise JournalCorruptError(
                     self.path, start + at, f"entry {expected[0]} was read before and is gone now"
                 )
             entries.append(_entry(data, record))
@@ -179,14 +179,14 @@ class Segment:
             if isinstance(record, Fault):
                 return data, self._torn(data, offset, record, last=last)
             if record.index != self.last_index + 1 or record.batch not in (batch, record.index):
-                raise JournalDamaged(
+                raise JournalCorruptError(
                     self.path,
                     offset,
                     f"entry {record.index} stands behind {self.last_index} in a batch of "
                     f"{record.batch}",
                 )
             if record.term < term:
-                raise JournalDamaged(
+                raise JournalCorruptError(
                     self.path, offset, f"entry {record.index} has term {record.term}, below {term}"
                 )
             self._offsets.append(offset)
@@ -199,12 +199,12 @@ class Segment:
         index = self.last_index + 1
         what = f"the record of entry {index} {fault.value}"
         if fault is Fault.DAMAGED:
-            raise JournalDamaged(self.path, offset, what)
+            raise JournalCorruptError(self.path, offset, what)
         if not last:
-            raise JournalDamaged(self.path, offset, f"{what}, and another segment follows")
+            raise JournalCorruptError(self.path, offset, f"{what}, and another segment follows")
         later = later_batch(data, offset + 1, offset=0, seed=self._seed, index=index)
         if later is not None:
-            raise JournalDamaged(
+            raise JournalCorruptError(
                 self.path,
                 offset,
                 f"{what}, but entry {later.index}, written only after it was durable, follows",
@@ -213,19 +213,21 @@ class Segment:
 
     def _check_header(self, data: bytes) -> None:
         if len(data) < _HEADER_BYTES:
-            raise JournalDamaged(self.path, 0, f"the file is too short, {len(data)} bytes")
+            raise JournalCorruptError(self.path, 0, f"the file is too short, {len(data)} bytes")
         magic, version, _, _ = _HEADER.unpack_from(data)
         if magic != _MAGIC:
-            raise JournalDamaged(self.path, 0, "the file does not begin as a segment does")
+            raise JournalCorruptError(self.path, 0, "the file does not begin as a segment does")
         if version != _FORMAT_VERSION:
-            raise JournalDamaged(
+            raise JournalCorruptError(
                 self.path,
                 len(_MAGIC),
                 f"format version {version} is not known, only {_FORMAT_VERSION} is; the release "
                 "that wrote it can read it",
             )
         if data[:_HEADER_BYTES] != self._header:
-            raise JournalDamaged(self.path, 0, "the header does not match checksum and file name")
+            raise JournalCorruptError(
+                self.path, 0, "the header does not match checksum and file name"
+            )
 
     def _encode(self, entries: Sequence[LogEntry]) -> tuple[bytes, list[int]]:
         """The bytes of a batch to append, and the offset of each record."""

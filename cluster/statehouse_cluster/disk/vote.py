@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 from statehouse_cluster.disk.files import read_whole, write_durably
-from statehouse_cluster.disk.record import JournalDamaged
+from statehouse_cluster.disk.record import JournalCorruptError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,16 +44,16 @@ def store_vote(files: Files, directory: Path, vote: Vote) -> None:
 
 
 def load_vote(files: Files, directory: Path) -> Vote:
-    """Raises JournalDamaged for any other content than `store_vote` writes."""
+    """Raises JournalCorruptError for any other content than `store_vote` writes."""
     path = directory / VOTE_NAME
     data = read_whole(files, path)
     if len(data) < _FIELDS.size + _CHECKSUM_BYTES:
-        raise JournalDamaged(path, 0, f"the file is too short, {len(data)} bytes")
+        raise JournalCorruptError(path, 0, f"the file is too short, {len(data)} bytes")
     magic, version, term, voted = _FIELDS.unpack_from(data)
     if magic != _MAGIC:
-        raise JournalDamaged(path, 0, "the file does not begin as a vote does")
+        raise JournalCorruptError(path, 0, "the file does not begin as a vote does")
     if version != _FORMAT_VERSION:
-        raise JournalDamaged(
+        raise JournalCorruptError(
             path,
             len(_MAGIC),
             f"format version {version} is not known, only {_FORMAT_VERSION} is; the release that "
@@ -61,5 +61,5 @@ def load_vote(files: Files, directory: Path) -> Vote:
         )
     body, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if crc32(body).to_bytes(4, "little") != checksum:
-        raise JournalDamaged(path, 0, "the term and vote do not match their checksum")
+        raise JournalCorruptError(path, 0, "the term and vote do not match their checksum")
     return Vote(term, body[_FIELDS.size :].decode() if voted else None)

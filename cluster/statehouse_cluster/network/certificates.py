@@ -10,8 +10,8 @@ from contextlib import suppress
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from statehouse_cluster.interfaces import Bans, CertificateFacts
-from statehouse_cluster.network.names import Names, names_in
+from statehouse_cluster.interfaces import CertificateInfo, Revocations
+from statehouse_cluster.network.cert_identity import Names, names_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -26,7 +26,7 @@ _DAY_S: Final = 86_400
 _WARNING_DAYS: Final = (1, 7, 30)
 
 
-class CertificatesRefused(Exception):
+class CertificateError(Exception):
     """A node cannot prove who it is with these files; the text says why and what to do."""
 
 
@@ -40,7 +40,7 @@ class _Loaded(NamedTuple):
     """By whether the node accepts the connection."""
     web: ssl.SSLContext
     authorities: frozenset[bytes]
-    facts: CertificateFacts
+    facts: CertificateInfo
 
 
 class NodeCertificates:
@@ -59,12 +59,12 @@ class NodeCertificates:
 
         names: how the certificates of nodes and users are told; None: as this product names them.
 
-        Raises CertificatesRefused.
+        Raises CertificateError.
         """
         self._report, self._warn = report, warn
         self.withdrawals = 0
         self._paths = [folder / file for file in _FILES]
-        self.bans = Bans(frozenset(), {})
+        self.bans = Revocations(frozenset(), {})
         self._name = name
         self.owner_of = (names or Names()).owner_of
         self._hosts = hosts
@@ -90,12 +90,12 @@ class NodeCertificates:
         return self._current().pem
 
     def ban(self, serials: Collection[str], began_before_s: Mapping[str, int]) -> None:
-        """Sets which certificates are revoked, on open connections too; see `Bans`."""
-        bans = Bans(frozenset(serials), began_before_s)
+        """Sets which certificates are revoked, on open connections too; see `Revocations`."""
+        bans = Revocations(frozenset(serials), began_before_s)
         if bans != self.bans:
             self.bans = bans
 
-    def facts(self) -> CertificateFacts:
+    def facts(self) -> CertificateInfo:
         """About the certificate of this node.
 
         Ask regularly: so new files, and the coming end of the old ones, are noticed.
@@ -119,7 +119,7 @@ class NodeCertificates:
                     self.withdrawals += bool(before.authorities - self._loaded.authorities)
                     self._report(f"loaded the new certificates in {self._paths[0].parent}")
                 self._complaint = ""
-            except CertificatesRefused as error:
+            except CertificateError as error:
                 if str(error) != self._complaint:
                     self._complaint = str(error)
                     self._warn(f"the certificates from before count until a restart: {error}")
@@ -142,7 +142,7 @@ class NodeCertificates:
         except PermissionError as error:
             raise _not_readable(error) from None
         except OSError as error:
-            raise CertificatesRefused(
+            raise CertificateError(
                 f"{error.filename}: {error.strerror}; give the folder that `statehousectl secure` "
                 "made for this node"
             ) from None
@@ -154,7 +154,7 @@ class NodeCertificates:
             state = key.stat()
             # Kubernetes gives secrets to root and lets the node's group read them.
             if state.st_mode & (0o037 if state.st_uid == 0 else 0o077):
-                raise CertificatesRefused(f"others can read {key}: chmod 600 {key}")
+                raise CertificateError(f"others can read {key}: chmod 600 {key}")
             pem = authority.read_bytes(), certificate.read_bytes(), key.read_bytes()
             contexts = {accepts: self._context(accepts) for accepts in (True, False)}
             said = rehearse_handshake(contexts[True], contexts[False])
@@ -162,21 +162,21 @@ class NodeCertificates:
             clock = "if the clock is right here, and where it was made, " * (
                 error.verify_code in WRONG_TIMES
             )
-            raise CertificatesRefused(
+            raise CertificateError(
                 f"{certificate} is refused with {authority}: {error.verify_message}; {clock}make a "
                 "new one: statehousectl secure renew"
             ) from error
         except PermissionError as error:
             raise _not_readable(error) from None
         except (OSError, ValueError) as error:
-            raise CertificatesRefused(
+            raise CertificateError(
                 f"{certificate} and {key} cannot be used: {error}; copy them again"
             ) from None
         self._check(said, certificate)
         issuer = {key: value for part in said["issuer"] for key, value in part}
         ends_at_s = ssl.cert_time_to_seconds(said["notAfter"])
         authorities = frozenset(contexts[True].get_ca_certs(binary_form=True))
-        facts = CertificateFacts(issuer.get("commonName", ""), ends_at_s)
+        facts = CertificateInfo(issuer.get("commonName", ""), ends_at_s)
         web = self._context(True)
         web.verify_mode = ssl.CERT_OPTIONAL
         return _Loaded(pem, contexts, web, authorities, facts)
@@ -198,14 +198,14 @@ class NodeCertificates:
         names = facts.get("subjectAltName", ())
         if self.owner_of(names_in(facts)) != f"node/{self._name}":
             owners = [value for _, value in names_in(facts)]
-            raise CertificatesRefused(
+            raise CertificateError(
                 f"{certificate} is that of {', '.join(owners) or 'nobody'}, and this node is "
                 f"{self._name}: copy the folder that was made for it"
             )
         hosts = {_plain(value) for kind, value in names if kind in ("DNS", "IP Address")}
         missing = [host for host in self._hosts if _plain(host) not in hosts]
         if missing:
-            raise CertificatesRefused(
+            raise CertificateError(
                 f"{certificate} does not name {missing[0]}, where clients find this node; make it "
                 f"again: statehousectl secure node {self._name}={missing[0]}"
             )
@@ -225,8 +225,8 @@ def rehearse_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[s
     return accepting.getpeercert() or {}
 
 
-def _not_readable(error: PermissionError) -> CertificatesRefused:
-    return CertificatesRefused(
+def _not_readable(error: PermissionError) -> CertificateError:
+    return CertificateError(
         f"this user may not read {error.filename}: give the folder and all in it to the user that "
         "runs the node, by chown -R"
     )

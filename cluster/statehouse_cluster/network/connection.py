@@ -13,7 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.network.poller import READ, WRITE
-from statehouse_cluster.network.tls import TlsFailed, TlsStream
+from statehouse_cluster.network.tls import TlsError, TlsStream
 from statehouse_cluster.network.wire import FrameReader, WireError, frame
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class Connection:
             return False
         try:
             framed = framed if self._tls is None else self._tls.encrypt(framed)
-        except TlsFailed as error:
+        except TlsError as error:
             # The next poll reports it, for a socket can nearly always be written.
             self._failure = str(error)
             self._poller.modify(self._socket.fileno(), READ | WRITE)
@@ -170,7 +170,7 @@ class Connection:
     def _receive(self, data: bytes | memoryview) -> None:
         try:
             payloads = self._reader.feed(data if self._tls is None else self._tls.decrypt(data))
-        except (TlsFailed, WireError) as error:
+        except (TlsError, WireError) as error:
             self.fail(str(error))
             return
         self._payloads_left = len(payloads)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec
 
-from statehouse_cluster.disk.boots import Boots, LastSeen
+from statehouse_cluster.disk.incarnation import Boots, LastSeen
 from statehouse_cluster.interfaces import LEVEL_MIN, Member
 from statehouse_cluster.network.wire import WireError
 
@@ -107,7 +107,7 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The highest feature level that its program knows."""
 
 
-class VersionMismatch(WireError):
+class ProtocolVersionError(WireError):
     """A hello or reply of another protocol version."""
 
     def __init__(self, version: int) -> None:
@@ -124,7 +124,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(payload: bytes) -> Hello:
-    """The hello in a payload; VersionMismatch or another WireError."""
+    """The hello in a payload; ProtocolVersionError or another WireError."""
     return _decode(1, payload, _HELLO)
 
 
@@ -134,7 +134,7 @@ def encode_reply(reply: HelloReply) -> bytes:
 
 
 def decode_reply(payload: bytes) -> HelloReply:
-    """The reply in a payload; VersionMismatch or another WireError."""
+    """The reply in a payload; ProtocolVersionError or another WireError."""
     reply = _decode(2, payload, _REPLY)
     if reply.ok != (reply.code == ""):
         raise WireError("a hello reply says both yes and no")
@@ -243,7 +243,7 @@ def _decode(kind: int, payload: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> 
     if magic != _MAGIC or kind_sent != kind:
         raise WireError("what came first is no hello of this protocol")
     if version != PROTOCOL_VERSION:
-        raise VersionMismatch(version)
+        raise ProtocolVersionError(version)
     try:
         return decoder.decode(payload[_HEAD.size :])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

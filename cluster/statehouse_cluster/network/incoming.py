@@ -25,7 +25,7 @@ from statehouse_cluster.network.handshake import (
 )
 from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S
 from statehouse_cluster.network.poller import READ
-from statehouse_cluster.network.tls import Handshake, TlsFailed
+from statehouse_cluster.network.tls import Handshake, TlsError
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, decode
 
 if TYPE_CHECKING:
@@ -231,7 +231,7 @@ class IncomingLinks:
                 self._dismiss(pending, tls)
                 return
             pending.node = tls.node
-        except TlsFailed as error:
+        except TlsError as error:
             self._dismiss(pending, str(error))
             return
         accepted.setblocking(False)

@@ -27,7 +27,7 @@ from statehouse_cluster.network.handshake import (
     verify,
 )
 from statehouse_cluster.network.poller import WRITE
-from statehouse_cluster.network.tls import Handshake, TlsFailed
+from statehouse_cluster.network.tls import Handshake, TlsError
 from statehouse_cluster.network.wire import WireError, encode
 
 if TYPE_CHECKING:
@@ -253,7 +253,7 @@ class OutgoingLink:
                 self._handshake = None
                 dialed.setblocking(False)
                 self._say_hello(dialed, tls)
-        except TlsFailed as error:
+        except TlsError as error:
             self._retry(str(error))
 
     def _say_hello(self, dialed: socket.socket, tls: Tls | None) -> None:

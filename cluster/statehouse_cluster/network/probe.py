@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from statehouse_cluster.disk.boots import Boots
+from statehouse_cluster.disk.incarnation import Boots
 from statehouse_cluster.network.addresses import AddressError, look_up, parse
 from statehouse_cluster.network.connection import set_options
 from statehouse_cluster.network.handshake import (
@@ -46,7 +46,7 @@ INQUIRIES_MAX: Final = 32
 """Inquiries under way; one more fails at once."""
 
 
-class ProbeFailed(OSError):
+class ProbeError(OSError):
     """No reply to a hello: nobody there, too slow, or it speaks something else. The text says."""
 
     is_there = False
@@ -56,7 +56,7 @@ class ProbeFailed(OSError):
 def probe(
     address: str, identity: Hello, timeout_s: float, certificates: Certificates | None = None
 ) -> HelloReply:
-    """Asks the node at an address who it is; ProbeFailed without an answer in time."""
+    """Asks the node at an address who it is; ProbeError without an answer in time."""
     # A stranger may listen there, and the boot ids are for members only.
     hello = msgspec.structs.replace(identity, purpose="probe", boots=Boots())
     connection, reply = open_stream(address, hello, timeout_s, certificates)
@@ -69,7 +69,7 @@ def open_stream(
 ) -> tuple[Stream, HelloReply]:
     """A blocking stream without timeout whose hello was answered, with the answer, yes or no.
 
-    ProbeFailed without an answer in time. The looking up of a host name is not bounded by
+    ProbeError without an answer in time. The looking up of a host name is not bounded by
     `timeout_s` but by the system's resolver.
     """
     try:
@@ -77,7 +77,7 @@ def open_stream(
         deadline = time.monotonic() + timeout_s
         connection = socket.socket(endpoint.family, socket.SOCK_STREAM)
     except (AddressError, OSError) as error:
-        raise ProbeFailed(f"{address}: {error}") from error
+        raise ProbeError(f"{address}: {error}") from error
     is_there = False
     try:
         set_options(connection)
@@ -95,7 +95,7 @@ def open_stream(
         stream.settimeout(None)
     except (OSError, WireError) as error:
         connection.close()
-        failure = ProbeFailed(f"{address}: {error}")
+        failure = ProbeError(f"{address}: {error}")
         failure.is_there = is_there
         raise failure from error
     return stream, reply
@@ -145,5 +145,5 @@ class Inquiries:
     def _ask(self, address: str, hello: Hello) -> HelloReply | str:
         try:
             return probe(address, hello, INQUIRY_TIMEOUT_S, self._certificates)
-        except ProbeFailed as error:
+        except ProbeError as error:
             return str(error)

@@ -14,10 +14,10 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from statehouse_cluster.network.names import names_in
+from statehouse_cluster.network.cert_identity import names_in
 
 if TYPE_CHECKING:
-    from statehouse_cluster.interfaces import Bans, Certificates
+    from statehouse_cluster.interfaces import Certificates, Revocations
 
 
 _RECEIVE_BYTES: Final = 64 * 1024
@@ -38,7 +38,7 @@ _FAULTS: Final = {
 }
 
 
-class TlsFailed(ConnectionError):
+class TlsError(ConnectionError):
     """The other side is not who it must be, or speaks something else; the text says what."""
 
 
@@ -63,18 +63,18 @@ class Tls:
         """Whose certificate the other side has, after the handshake: "node/n1" or "user/ada"."""
         self._serial = ""
         self._began_s = 0
-        self._passed: Bans | None = None
+        self._passed: Revocations | None = None
         """Those that were looked at last, and let the other side pass."""
 
     @property
     def node(self) -> str:
-        """The name of the node at the other side; TlsFailed if it is none."""
+        """The name of the node at the other side; TlsError if it is none."""
         if not self.peer.startswith(_NODE):
-            raise TlsFailed(f"its certificate is that of {self.peer or 'nobody'}, not of a node")
+            raise TlsError(f"its certificate is that of {self.peer or 'nobody'}, not of a node")
         return self.peer.removeprefix(_NODE)
 
     def shake_hands(self, data: bytes) -> bool:
-        """Takes what was received; returns whether the handshake is done. Raises TlsFailed.
+        """Takes what was received; returns whether the handshake is done. Raises TlsError.
 
         Whatever it returns or raises, `take_unsent` has something for the other side.
         """
@@ -84,7 +84,7 @@ class Tls:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise TlsFailed(_explained(error)) from None
+            raise TlsError(_explained(error)) from None
         facts: dict[str, Any] = self._object.getpeercert() or {}
         self.peer = self._certificates.owner_of(names_in(facts))
         self._serial = str(facts.get("serialNumber", "")).lower().lstrip("0")
@@ -97,7 +97,7 @@ class Tls:
         return self._unsent.read()
 
     def encrypt(self, data: bytes) -> bytes:
-        """What to send for these bytes. Raises TlsFailed."""
+        """What to send for these bytes. Raises TlsError."""
         self._check_ban()
         rest = memoryview(data)
         while rest:
@@ -105,7 +105,7 @@ class Tls:
         return self._unsent.read()
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
-        """The bytes that are whole with what was received now. Raises TlsFailed."""
+        """The bytes that are whole with what was received now. Raises TlsError."""
         self._check_ban()
         self._received.write(data)
         parts = []
@@ -115,7 +115,7 @@ class Tls:
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
             pass  # The end shows at the socket.
         except ssl.SSLError as error:
-            raise TlsFailed(_explained(error)) from None
+            raise TlsError(_explained(error)) from None
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _check_ban(self) -> None:
@@ -123,7 +123,7 @@ class Tls:
         if bans is self._passed:
             return
         if self._serial in bans.serials or self._began_s < bans.began_before_s.get(self.peer, 0):
-            raise TlsFailed(f"its certificate, number {self._serial}, is banned")
+            raise TlsError(f"its certificate, number {self._serial}, is banned")
         self._passed = bans
 
 
@@ -200,7 +200,7 @@ class Handshake:
 def shake_hands(
     connected: socket.socket, certificates: Certificates, timeout_s: float, *, accepts: bool
 ) -> Tls:
-    """Agrees with the other side on encryption; blocks. Raises TlsFailed, TimeoutError or OSError.
+    """Agrees with the other side on encryption; blocks. Raises TlsError, TimeoutError or OSError.
 
     The socket has a time-out afterwards.
     """
@@ -211,7 +211,7 @@ def shake_hands(
     while True:
         try:
             is_done = tls.shake_hands(data)
-        except TlsFailed:
+        except TlsError:
             _say_why(connected, tls.take_unsent())
             raise
         connected.sendall(tls.take_unsent())
@@ -223,7 +223,7 @@ def shake_hands(
         connected.settimeout(left_s)
         data = connected.recv(_RECEIVE_BYTES)
         if not data:
-            raise TlsFailed("it ended the TLS handshake; does it run without the setting `secure`?")
+            raise TlsError("it ended the TLS handshake; does it run without the setting `secure`?")
 
 
 def _say_why(connected: socket.socket, alert: bytes) -> None:

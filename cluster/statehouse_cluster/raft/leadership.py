@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_cluster.interfaces import (
     Entry,
-    MembershipBusy,
-    MembershipRefused,
-    NotLeader,
+    MembershipBusyError,
+    MembershipRejectedError,
+    NotLeaderError,
     Outcome,
-    OutcomeUnknown,
-    Overloaded,
+    OutcomeUnknownError,
+    OverloadedError,
     Position,
     Ticket,
 )
@@ -74,10 +74,10 @@ class Leadership(Replication):
     def propose_all(self, proposals: list[_Proposal]) -> None:
         """Queues commands; the outcome of each is a result of machine.apply, or an error."""
         room = 0
-        refusal: type[Exception] = NotLeader
+        refusal: type[Exception] = NotLeaderError
         if self.is_leader():
             waiting = len(self._proposals) + self._pending_tickets
-            room, refusal = max(0, self._bounds.queue_commands_max - waiting), Overloaded
+            room, refusal = max(0, self._bounds.queue_commands_max - waiting), OverloadedError
         self._proposals.extend(proposals[:room])
         for _, ticket in proposals[room:]:
             self._fail(ticket, refusal())
@@ -88,23 +88,23 @@ class Leadership(Replication):
             self._reads.arrive(tickets)
         else:
             for ticket in tickets:
-                self._fail(ticket, NotLeader())
+                self._fail(ticket, NotLeaderError())
 
     def change(self, change: Change, member: Member, ticket: Ticket) -> None:
         """Queues a membership change; its outcome is None once it is committed and applied."""
         if not self.is_leader():
-            self._fail(ticket, NotLeader())
+            self._fail(ticket, NotLeaderError())
         elif self._change is not None:
-            self._fail(ticket, MembershipBusy("another membership change is under way"))
+            self._fail(ticket, MembershipBusyError("another membership change is under way"))
         else:
             self._change = _ChangeRequest(change, member, ticket)
 
     def transfer(self, target: str | None, ticket: Ticket) -> None:
         """Hands leadership over; the outcome is the name of the new leader."""
         if not self.is_leader():
-            return self._fail(ticket, NotLeader())
+            return self._fail(ticket, NotLeaderError())
         if self._transfer is not None:
-            return self._fail(ticket, MembershipBusy("a leadership transfer is under way"))
+            return self._fail(ticket, MembershipBusyError("a leadership transfer is under way"))
         others = self._configuration.names - {self.name}
         able = {name for name in others if self.is_connected(name)}
         if target is not None and target not in able:
@@ -113,10 +113,10 @@ class Leadership(Replication):
                 if target in others
                 else f"{target} is none of the other members; nothing was transferred"
             )
-            return self._fail(ticket, MembershipRefused(why))
+            return self._fail(ticket, MembershipRejectedError(why))
         if not able:
             why = "no other member is connected" if others else f"{self.name} is the only member"
-            return self._fail(ticket, MembershipRefused(f"{why}; nothing was transferred"))
+            return self._fail(ticket, MembershipRejectedError(f"{why}; nothing was transferred"))
         chosen = target or max(sorted(able), key=self.match_index)
         self._transfer = _Transfer(chosen, ticket, self._now() + self._timing.transfer_s)
         return None
@@ -164,14 +164,14 @@ class Leadership(Replication):
         """Fails every request that only a leader can finish."""
         for pending in self._pending.values():
             for ticket in pending.tickets:
-                self._fail(ticket, OutcomeUnknown())
+                self._fail(ticket, OutcomeUnknownError())
         self._pending, self._pending_tickets, self._pending_bytes = {}, 0, 0
         unsent = [ticket for _, ticket in self._proposals]
         self._proposals.clear()
         for ticket in (*unsent, *self._reads.drain()):
-            self._fail(ticket, NotLeader())
+            self._fail(ticket, NotLeaderError())
         if self._change is not None:
-            self._fail(self._change.ticket, NotLeader())
+            self._fail(self._change.ticket, NotLeaderError())
             self._change = None
         if self._transfer is not None:
             self._end_transfer(self._transfer.target)
@@ -236,7 +236,7 @@ class Leadership(Replication):
         if not self._change_is_free():
             self._fail(
                 request.ticket,
-                MembershipBusy("an earlier membership change is not committed yet; try again"),
+                MembershipBusyError("an earlier membership change is not committed yet; try again"),
             )
             return
         reached = [n for n in self._known_names() if self.is_connected(n)]
@@ -244,7 +244,7 @@ class Leadership(Replication):
             self._configuration, request.change, request.member, self.name, reached
         )
         if why:
-            self._fail(request.ticket, MembershipRefused(why))
+            self._fail(request.ticket, MembershipRejectedError(why))
             return
         known = self._configuration.get(request.member.name)
         member = known if request.change is Change.REMOVE and known else request.member
@@ -331,7 +331,7 @@ class Leadership(Replication):
             if pending.term != entry.term:
                 # Another leader's entry took the place: ours is in no log that counts.
                 for ticket in pending.tickets:
-                    self._fail(ticket, NotLeader())
+                    self._fail(ticket, NotLeaderError())
                 continue
             answers = results.get(entry.index, [None] * len(pending.tickets))
             self._outcomes.extend(
@@ -389,7 +389,7 @@ class Leadership(Replication):
         elif self._now() > transfer.give_up_at:
             self._transfer = None
             why = f"{transfer.target} did not take over in {self._timing.transfer_s} s; try again"
-            self._fail(transfer.ticket, MembershipRefused(why))
+            self._fail(transfer.ticket, MembershipRejectedError(why))
         elif self.match_index(transfer.target) == self.log.last_index:
             self._send(transfer.target, {"type": "x_timeout_now", "term": self.term()})
 

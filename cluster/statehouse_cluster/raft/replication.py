@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import Offer, Position, SnapshotRefused
+from statehouse_cluster.interfaces import Offer, Position, SnapshotRejectedError
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import rules
 from statehouse_cluster.raft.elections import Elections
@@ -246,7 +246,7 @@ class Replication(Elections):
             return False
         try:
             self.machine.install(directory)
-        except SnapshotRefused as error:
+        except SnapshotRejectedError as error:
             self._snapshots.refuse(str(error))
             return False
         # After a crash here the log lags behind the state machine; the next start resets it.

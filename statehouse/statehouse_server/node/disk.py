@@ -50,7 +50,7 @@ class NodeFiles:
     directory: the data directory; None: a temporary one, removed by `close`.
     now_us: UTC microseconds, used to stamp commits while this node leads.
     reserve_bytes: the disk space to keep free; 0: the default for this disk.
-    Raises IdentityRefused, StoreRefused or OSError.
+    Raises IdentityError, StoreRefused or OSError.
     """
 
     def __init__(

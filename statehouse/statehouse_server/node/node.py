@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import NotLeader
+from statehouse_cluster.interfaces import NotLeaderError
 
 from statehouse_server import status as lifecycle
 from statehouse_server.core import codec
@@ -393,7 +393,7 @@ class Node:
 
     def _refusal(self, error: Exception) -> Exception:
         """The failure to report for an error of consensus; unexpected errors pass unchanged."""
-        if not isinstance(error, NotLeader):
+        if not isinstance(error, NotLeaderError):
             return translation.failure_of(error) or error
         if self.phase is not Phase.SERVING:
             return translation.phase_refusal(self.phase, self._settings.name)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import (
-    MembershipBusy,
-    MembershipRefused,
+    MembershipBusyError,
+    MembershipRejectedError,
     MemberStatus,
-    OutcomeUnknown,
-    Overloaded,
+    OutcomeUnknownError,
+    OverloadedError,
     Role,
 )
 
@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 
 
 _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
-    Overloaded: (Reason.OVERLOADED, "the leader's queue is full; nothing was written: try again"),
-    OutcomeUnknown: (
+    OverloadedError: (
+        Reason.OVERLOADED,
+        "the leader's queue is full; nothing was written: try again",
+    ),
+    OutcomeUnknownError: (
         Reason.OUTCOME_UNKNOWN,
         "the leader changed before the outcome was known; repeat the call to learn it",
     ),
@@ -35,11 +38,11 @@ _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
         Reason.OUTCOME_UNKNOWN,
         "consensus did not answer in time; the change may or may not be made: look at the status",
     ),
-    MembershipBusy: (
+    MembershipBusyError: (
         Reason.MEMBERSHIP_BUSY,
         "another change of the members is under way; try again later",
     ),
-    MembershipRefused: (Reason.MEMBERSHIP_REFUSED, "the change cannot be made"),
+    MembershipRejectedError: (Reason.MEMBERSHIP_REFUSED, "the change cannot be made"),
 }
 
 _PHASE_REFUSALS = {
@@ -53,7 +56,7 @@ _PHASE_REFUSALS = {
 
 
 def failure_of(error: Exception) -> Failure | None:
-    """The failure for an error of consensus; None for NotLeader and for unexpected errors."""
+    """The failure for an error of consensus; None for NotLeaderError and for unexpected errors."""
     for kind, (reason, text) in _REASONS.items():
         if isinstance(error, kind):
             return Failure(reason, str(error) or text)

@@ -23,14 +23,14 @@ from statehouse_cluster.disk.identity import (
     LAYOUT,
     LOCK_FILE,
     DataDirectory,
-    DirectoryInUse,
+    DirectoryInUseError,
     Identity,
 )
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Entry, Member, Position
-from statehouse_cluster.members.founding import cluster_id_of
+from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.network.handshake import Hello
-from statehouse_cluster.network.probe import ProbeFailed, probe
+from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import majority
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
@@ -99,7 +99,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     """What a stopped member's directory holds; nothing in it is changed.
 
     without_log: as if the log ended with the state.
-    Raises RecoveryRefused, IdentityRefused, StoreRefused, JournalDamaged or OSError.
+    Raises RecoveryRefused, IdentityError, StoreRefused, JournalCorruptError or OSError.
     """
     with _locked(source) as identity, tempfile.TemporaryDirectory() as folder:
         scratch = Path(folder)
@@ -132,7 +132,7 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
     for member in survivor.members:
         try:
             reply = probe(member.peer_address, hello, _PROBE_S, certificates)
-        except ProbeFailed as failure:
+        except ProbeError as failure:
             if failure.is_there:
                 unclear.append(f"{member.name} at {failure}")
             continue
@@ -333,7 +333,7 @@ def _locked(source: Path) -> Iterator[Identity]:
             raise RecoveryRefused(f"{source} holds no state: its node never was a member")
         yield identity
     except BlockingIOError:
-        raise DirectoryInUse(source, (source / LOCK_FILE).read_text().strip()) from None
+        raise DirectoryInUseError(source, (source / LOCK_FILE).read_text().strip()) from None
     except FileNotFoundError as error:
         raise RecoveryRefused(
             f"{source} is no data directory: {error.filename} is missing"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from statehouse._backup_format import STALE, BackupRefused, Reader
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.interfaces import Member, SnapshotRefused
+from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
 from statehouse_server.core.codec import STORE_FORMAT
 from statehouse_server.core.model import Refused
@@ -75,7 +75,7 @@ def restore(
             erase_again(store, erasures)
             journal.reset(*store.position())
             return store.head, store.origin.epoch
-        except SnapshotRefused as error:
+        except SnapshotRejectedError as error:
             raise BackupRefused(f"{backup} cannot be used: {error}") from None
         finally:
             store.close()

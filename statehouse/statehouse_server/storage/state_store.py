@@ -16,7 +16,7 @@ from threading import Lock
 from typing import TYPE_CHECKING
 
 import msgspec
-from statehouse_cluster.interfaces import Position, SnapshotRefused
+from statehouse_cluster.interfaces import Position, SnapshotRejectedError
 
 from statehouse_server.core import codec, feature_levels, limits
 from statehouse_server.core.apply.engine import Engine, batches
@@ -341,8 +341,8 @@ class StateStore:
     def install(self, directory: Path) -> None:
         """Replaces the state by a copy, atomically and durably; moves the directory.
 
-        Raises SnapshotRefused for a damaged copy, and keeps the present state. Open views keep
-        their state.
+        Raises SnapshotRejectedError for a damaged copy, and keeps the present state. Open views
+        keep their state.
         """
         # Sync before opening: RocksDB then adds and removes files, and syncs those itself.
         _sync_copy(directory)
@@ -353,7 +353,7 @@ class StateStore:
             )
         except StoreRefused as error:
             _remove_database(moved, self._on_failure)
-            raise SnapshotRefused(str(error)) from error
+            raise SnapshotRejectedError(str(error)) from error
         database.sync()
         self._directory.switch(state.index)
         database.on_failure(self._on_failure)

@@ -13,9 +13,14 @@ import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.segment import LONG_BYTES
-from statehouse_cluster.interfaces import MembershipRefused, NotLeader, OutcomeUnknown, Role
+from statehouse_cluster.interfaces import (
+    MembershipRejectedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    Role,
+)
 from statehouse_cluster.snapshots import transfer
-from statehouse_cluster.startup import StartRefused
+from statehouse_cluster.startup import StartupError
 
 from tests.helpers.consensus_cluster import QUICK, Cluster
 from tests.helpers.waiting import eventually
@@ -67,9 +72,9 @@ def test_an_idle_node_rests_from_heartbeat_to_heartbeat(tmp_path: Path) -> None:
 def test_a_follower_refuses_commands_and_reads(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
-    with pytest.raises(NotLeader):
+    with pytest.raises(NotLeaderError):
         follower.say("no")
-    with pytest.raises(NotLeader):
+    with pytest.raises(NotLeaderError):
         follower.barrier()
     known = follower.consensus.status().leader
     assert known is not None
@@ -158,7 +163,7 @@ def test_leadership_is_handed_over_on_request_and_at_a_stop(cluster: Cluster) ->
 
 def test_the_lead_is_not_given_to_who_cannot_take_it(cluster: Cluster) -> None:
     leader = cluster.leader()
-    with pytest.raises(MembershipRefused, match="n9 is none of the other members"):
+    with pytest.raises(MembershipRejectedError, match="n9 is none of the other members"):
         leader.consensus.transfer("n9")
     gone = next(name for name in cluster.nodes if name != leader.name)
     cluster.kill(gone)
@@ -166,7 +171,7 @@ def test_the_lead_is_not_given_to_who_cannot_take_it(cluster: Cluster) -> None:
         lambda: not leader.consensus.call(lambda engine: engine.is_connected(gone)),
         what=f"{gone} missed",
     )
-    with pytest.raises(MembershipRefused, match=f"{gone} is not connected"):
+    with pytest.raises(MembershipRejectedError, match=f"{gone} is not connected"):
         leader.consensus.transfer(gone)
     assert cluster.leader() is leader
 
@@ -250,7 +255,7 @@ def test_a_node_that_alone_heard_of_its_admission_can_be_added_again(cluster: Cl
         if step.phase == "catching up":
             links.is_full = others.__contains__
 
-    with pytest.raises((OutcomeUnknown, NotLeader)):
+    with pytest.raises((OutcomeUnknownError, NotLeaderError)):
         old.consensus.add_member(newcomer.peer_address, watch)
     del links.is_full
     eventually(lambda: newcomer.consensus.status().role is Role.FOLLOWER, what="n4 believes it")
@@ -318,6 +323,6 @@ def test_a_node_that_lost_its_journal_refuses_to_start(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "n1" / part)
     forgetful = alone.start("n1")
     eventually(lambda: forgetful.faults, what="a refusal")
-    assert isinstance(forgetful.faults[0], StartRefused)
+    assert isinstance(forgetful.faults[0], StartupError)
     assert "its journal is lost" in str(forgetful.faults[0])
     forgetful.stop()

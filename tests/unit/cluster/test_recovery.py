@@ -9,7 +9,7 @@ from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, Position
 from statehouse_cluster.raft.configuration import Configuration, decode_configuration
-from statehouse_cluster.recovery import Diverged, InstallNote, bootstrap, reconcile
+from statehouse_cluster.recovery import DivergedError, InstallNote, bootstrap, reconcile
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -87,19 +87,19 @@ def test_a_state_that_was_lost_behind_a_cut_journal_is_refused(
     journal.reset(10, 2)
     lost = Machine()
     bootstrap(journal, lost, FOUNDERS)
-    with pytest.raises(Diverged, match="holds entries 10 to 10"):
+    with pytest.raises(DivergedError, match="holds entries 10 to 10"):
         reconcile(journal, lost.at, note, print)
 
 
 def test_a_state_ahead_of_the_journal_is_refused(journal: Journal, note: InstallNote) -> None:
     fill(journal, 3)
-    with pytest.raises(Diverged, match="applied entry 7 of term 1"):
+    with pytest.raises(DivergedError, match="applied entry 7 of term 1"):
         reconcile(journal, Position(7, 1), note, print)
 
 
 def test_a_state_of_another_history_is_refused(journal: Journal, note: InstallNote) -> None:
     fill(journal, 3)
-    with pytest.raises(Diverged, match="applied entry 2 of term 9"):
+    with pytest.raises(DivergedError, match="applied entry 2 of term 9"):
         reconcile(journal, Position(2, 9), note, print)
 
 
@@ -126,7 +126,7 @@ def test_an_install_that_never_began_leaves_the_journal_alone(
 def test_a_note_of_another_install_excuses_nothing(journal: Journal, note: InstallNote) -> None:
     fill(journal, 3)
     note.write(Position(40, 2))
-    with pytest.raises(Diverged):
+    with pytest.raises(DivergedError):
         reconcile(journal, Position(50, 2), note, print)
 
 
@@ -134,5 +134,5 @@ def test_a_damaged_note_is_refused_by_name(
     journal: Journal, note: InstallNote, tmp_path: Path
 ) -> None:
     (tmp_path / "installing.json").write_bytes(b"{")
-    with pytest.raises(Diverged, match=r"installing\.json cannot be read"):
+    with pytest.raises(DivergedError, match=r"installing\.json cannot be read"):
         reconcile(journal, Position(0, 0), note, print)

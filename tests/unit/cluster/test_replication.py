@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from statehouse_cluster.interfaces import Position, SnapshotRefused
+from statehouse_cluster.interfaces import Position, SnapshotRejectedError
 
 from tests.simulation.stage import EngineStage
 
@@ -86,7 +86,7 @@ def test_an_unsound_snapshot_changes_nothing_and_ends_no_node(stage):
     follower, refusals = stage.nodes["C"], []
 
     def refuse(directory: Path) -> None:
-        raise SnapshotRefused("the database is damaged")
+        raise SnapshotRejectedError("the database is damaged")
 
     stage.machines["C"].install = refuse
     stage.snapshots["C"].refuse = refusals.append

@@ -12,7 +12,7 @@ import pytest
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import JournalDamaged
+from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.interfaces import Entry, Member, Position
 from statehouse_cluster.raft.configuration import (
     Change,
@@ -103,7 +103,7 @@ def test_a_damaged_log_can_be_left_out_and_the_authority_of_a_node_alone_comes_a
     written = bytearray(segment.read_bytes())
     written[40] ^= 1
     segment.write_bytes(written)
-    with pytest.raises(JournalDamaged, match="recover --from DIR --without-log"):
+    with pytest.raises(JournalCorruptError, match="recover --from DIR --without-log"):
         examine(source)
     assert examine(source, without_log=True).log_index == 2
     head = make_cluster(source, target, without_log=True, **PLACE).head

@@ -3,8 +3,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from statehouse_cluster.disk.identity import DirectoryInUse
-from statehouse_cluster.interfaces import MembershipBusy, OutcomeUnknown, Overloaded, Role
+from statehouse_cluster.disk.identity import DirectoryInUseError
+from statehouse_cluster.interfaces import (
+    MembershipBusyError,
+    OutcomeUnknownError,
+    OverloadedError,
+    Role,
+)
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Failure, Reason
 from statehouse_server.core.model import Kind, Operation, Submission, Transaction
@@ -163,9 +168,9 @@ def test_a_refusal_of_consensus_is_definite_and_told_with_a_hint(tmp_path):
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (MembershipBusy(), Reason.MEMBERSHIP_BUSY),
-        (OutcomeUnknown(), Reason.OUTCOME_UNKNOWN),
-        (Overloaded(), Reason.OVERLOADED),
+        (MembershipBusyError(), Reason.MEMBERSHIP_BUSY),
+        (OutcomeUnknownError(), Reason.OUTCOME_UNKNOWN),
+        (OverloadedError(), Reason.OVERLOADED),
         (TimeoutError(), Reason.OUTCOME_UNKNOWN),
     ],
 )
@@ -294,7 +299,7 @@ def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
 
 def test_a_second_process_may_not_use_the_files(tmp_path):
     first = NodeFiles(tmp_path, "n1", now_us=lambda: 1)
-    with pytest.raises(DirectoryInUse):
+    with pytest.raises(DirectoryInUseError):
         NodeFiles(tmp_path, "n1", now_us=lambda: 1)
     first.close()
     NodeFiles(tmp_path, "n1", now_us=lambda: 1).close()

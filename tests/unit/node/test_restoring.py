@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from statehouse._backup_format import BackupRefused
-from statehouse_cluster.disk.identity import DataDirectory, IdentityRefused
+from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import system_records
 from statehouse_server.core.apply.retention.watermarks import is_trimmed, trimmed_record
@@ -145,7 +145,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
         with pytest.raises(KeyboardInterrupt):
             restore(backup, new, **PLACE)
     assert not new.exists()
-    with pytest.raises(IdentityRefused, match="give that command again"):
+    with pytest.raises(IdentityError, match="give that command again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
     head = restore(backup, killed, **PLACE).head
     assert head.commit_ts == 4

@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from statehouse_cluster.interfaces import NotLeader, Outcome
+from statehouse_cluster.interfaces import NotLeaderError, Outcome
 from statehouse_server.core import limits
 from statehouse_server.node.monitoring.counters import Counts, Histogram
 from statehouse_server.node.waiting import Barriers, CommitsUnderWay, Notifier, NotifyingMachine
@@ -135,9 +135,9 @@ def test_a_refused_barrier_refuses_every_reader():
         reads = [asyncio.create_task(barriers.wait()) for _ in range(2)]
         while not asked:
             await asyncio.sleep(0)
-        asked[0].complete(Outcome(asked[0], error=NotLeader()))
+        asked[0].complete(Outcome(asked[0], error=NotLeaderError()))
         for read in reads:
-            with pytest.raises(NotLeader):
+            with pytest.raises(NotLeaderError):
                 await read
 
     run(scenario)

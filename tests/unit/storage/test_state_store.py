@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from statehouse_cluster.interfaces import Entry, Position, SnapshotRefused
+from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
 from statehouse_server.core import codec
 from statehouse_server.core.errors import InvariantViolation, Reason
 from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, u64
@@ -329,7 +329,7 @@ class TestCheckpoint:
                 content = table.read_bytes()
                 table.unlink()
                 table.write_bytes(content[: len(content) // 2])
-        with pytest.raises(SnapshotRefused):
+        with pytest.raises(SnapshotRejectedError):
             store.install(copy)
         assert log.commit(write("k")).versions == (3,)
         assert [path.name for path in (tmp_path / "state").glob("db-*")] == ["db-1"]
@@ -339,7 +339,7 @@ class TestCheckpoint:
         log.commit(write("k"))
         store.checkpoint(tmp_path / "copy")
         log.commit(write("k"))
-        with pytest.raises(SnapshotRefused, match="up to entry 1, but 2 was durable before"):
+        with pytest.raises(SnapshotRejectedError, match="up to entry 1, but 2 was durable before"):
             store.install(tmp_path / "copy")
         assert store.position().index == 2
 

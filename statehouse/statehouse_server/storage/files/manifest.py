@@ -17,6 +17,8 @@ import re
 from struct import Struct
 from typing import TYPE_CHECKING
 
+import google_crc32c
+
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreRefused
 
 if TYPE_CHECKING:
@@ -84,32 +86,11 @@ def _is_record(content: bytes, place: int) -> bool:
     if kind not in _TYPES or end > block_end:
         return False
     # The checksum covers the type, the last byte of the header, and the content.
-    return checksum == _masked(_crc32c(content[place + _HEADER.size - 1 : end]))
+    return checksum == _masked(google_crc32c.value(content[place + _HEADER.size - 1 : end]))
 
 
 def _damaged(file: Path, what: str) -> StoreRefused:
     return StoreRefused(f"{file} is damaged: {what}; {REPLACE_MEMBER}")
-
-
-def _crc32c_table() -> list[int]:
-    table = []
-    for byte in range(256):
-        value = byte
-        for _ in range(8):
-            value = value >> 1 ^ (0x82F63B78 if value & 1 else 0)
-        table.append(value)
-    return table
-
-
-_TABLE = _crc32c_table()
-
-
-def _crc32c(data: bytes) -> int:
-    """Computes CRC-32C, which the standard library lacks; a manifest is small."""
-    value = 0xFFFFFFFF
-    for byte in data:
-        value = value >> 8 ^ _TABLE[(value ^ byte) & 0xFF]
-    return value ^ 0xFFFFFFFF
 
 
 def _masked(checksum: int) -> int:

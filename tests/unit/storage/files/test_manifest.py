@@ -6,6 +6,7 @@ import shutil
 from contextlib import closing
 from random import Random
 
+import google_crc32c
 import pytest
 from statehouse_server.core.keys import Table
 from statehouse_server.storage.database import Database
@@ -40,10 +41,6 @@ def records(content):
     return [place for place in range(len(content)) if manifest._is_record(content, place)]
 
 
-def test_the_checksum_is_the_one_the_world_knows():
-    assert manifest._crc32c(b"123456789") == 0xE3069283
-
-
 def test_a_whole_one_is_whole(file):
     assert manifest_is_whole(file.parent)
 
@@ -66,7 +63,7 @@ def test_records_go_on_over_blocks(file):
 
 def part(record_bytes):
     content = b"\x02" + b"x" * (record_bytes - 7)
-    checksum = manifest._masked(manifest._crc32c(content))
+    checksum = manifest._masked(google_crc32c.value(content))
     return manifest._HEADER.pack(checksum, record_bytes - 7, 2) + content[1:]
 
 

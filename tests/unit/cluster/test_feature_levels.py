@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from statehouse_cluster.interfaces import MembershipRefused
-from statehouse_cluster.members.admission import Outdated
-from statehouse_cluster.startup import StartRefused
+from statehouse_cluster.interfaces import MembershipRejectedError
+from statehouse_cluster.membership.admission import OutdatedNodeError
+from statehouse_cluster.startup import StartupError
 
 from tests.helpers.consensus_cluster import Cluster, Node
 from tests.helpers.waiting import eventually
@@ -68,7 +68,7 @@ def test_a_node_that_knows_less_is_refused_in_words(cluster: Cluster) -> None:
     # By its own log.
     cluster.kill("n3")
     fault = fault_of(cluster.start("n3", 2))
-    assert isinstance(fault, StartRefused)
+    assert isinstance(fault, StartupError)
     assert "the cluster has feature level 3, and the program of n3 knows 2 at most" in str(fault)
     cluster.kill("n3")
     cluster.start("n3", 3)
@@ -77,7 +77,7 @@ def test_a_node_that_knows_less_is_refused_in_words(cluster: Cluster) -> None:
     address = cluster.join("n4", 2).consensus._settings.peer_listen
 
     def refusal() -> bool:
-        with pytest.raises(MembershipRefused) as refused:
+        with pytest.raises(MembershipRejectedError) as refused:
             cluster.leader().consensus.add_member(address, lambda progress: None)
         return "run a newer release on n4" in str(refused.value)
 
@@ -98,7 +98,7 @@ def test_a_node_that_went_back_just_then_is_refused_by_the_others(cluster: Clust
     eventually(lambda: leader.consensus.status().level == 3, what="the level raised")
     cluster.say("raised")
     fault = fault_of(cluster.start("n3", 2))
-    assert isinstance(fault, Outdated)
+    assert isinstance(fault, OutdatedNodeError)
     assert "run a newer release on n3; its data is as it was" in str(fault)
     cluster.kill("n3")
     cluster.start("n3", 3)

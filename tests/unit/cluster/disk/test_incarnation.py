@@ -6,7 +6,7 @@ import itertools
 from random import Random
 
 import pytest
-from statehouse_cluster.disk.boots import IDS_MAX, Boots, LastSeen, forgotten
+from statehouse_cluster.disk.incarnation import IDS_MAX, Boots, LastSeen, forgotten
 
 
 def seen(boots: Boots, term: int = 0, acknowledged: int = 0) -> LastSeen:

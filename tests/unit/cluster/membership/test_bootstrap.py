@@ -7,8 +7,8 @@ from random import Random
 import pytest
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.formation import FormationStopped, form
-from statehouse_cluster.members.founding import FormationRefused, cluster_id_of
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, form
+from statehouse_cluster.membership.bootstrap_rules import BootstrapError, cluster_id_of
 from statehouse_cluster.network.handshake import Hello, HelloReply, judge
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
@@ -187,7 +187,7 @@ def test_a_node_that_founds_alone_and_may_grow_says_so_once(tmp_path):
 
 
 def test_a_late_node_is_waited_for_and_the_waiting_is_told(founders, monkeypatch):
-    monkeypatch.setattr("statehouse_cluster.members.formation.REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("statehouse_cluster.membership.bootstrap.REPORT_INTERVAL_S", 0.0)
     nodes = founders()
     early = [nodes.start("n1"), nodes.start("n2")]
     eventually(lambda: any("n3 did not answer yet" in line for line in nodes.reports))
@@ -211,12 +211,12 @@ def test_stopping_ends_the_waiting(founders):
     nodes = founders()
     waiting = nodes.start("n1")
     nodes.stop.set()
-    with pytest.raises(FormationStopped, match="did not answer yet"):
+    with pytest.raises(BootstrapStoppedError, match="did not answer yet"):
         result(waiting)
 
 
 def test_time_that_runs_out_ends_the_waiting(founders):
-    with pytest.raises(FormationStopped, match="n2, n3 did not answer yet"):
+    with pytest.raises(BootstrapStoppedError, match="n2, n3 did not answer yet"):
         result(founders().start("n1", timeout_s=0.3))
 
 
@@ -239,7 +239,9 @@ def test_all_that_crash_around_their_binding_come_back_into_one_cluster(founders
     # Who has not bound by then may wait for the others in vain; the stop ends that.
     eventually(lambda: any(future.done() for future in crashed))
     nodes.stop.set()
-    assert all(isinstance(one.exception(DEADLINE_S), Crash | FormationStopped) for one in crashed)
+    assert all(
+        isinstance(one.exception(DEADLINE_S), Crash | BootstrapStoppedError) for one in crashed
+    )
     nodes.stop.clear()
     restarted = [nodes.start(name) for name in nodes.listed]
     identities = [result(future) for future in restarted]
@@ -263,7 +265,7 @@ def test_a_wiped_node_is_refused_by_the_cluster_it_was_in(founders):
         next(place for place, one in enumerate(nodes.serving) if one._identity.name == "n3")
     ).close()
     nodes.wipe("n3")
-    with pytest.raises(FormationRefused, match="this disk is not the one it knows"):
+    with pytest.raises(BootstrapError, match="this disk is not the one it knows"):
         result(nodes.start("n3"))
 
 
@@ -280,8 +282,8 @@ def test_a_disk_lost_while_forming_is_told_in_words_and_nothing_is_founded(found
     eventually(lambda: any(one.done() for one in forming))
     nodes.stop.set()
     ends = [one.exception(DEADLINE_S) for one in forming]
-    assert all(isinstance(end, FormationRefused | FormationStopped) for end in ends)
-    refusals = [str(end) for end in ends if isinstance(end, FormationRefused)]
+    assert all(isinstance(end, BootstrapError | BootstrapStoppedError) for end in ends)
+    refusals = [str(end) for end in ends if isinstance(end, BootstrapError)]
     assert refusals
     assert all("another disk of n2; no cluster has been founded" in text for text in refusals)
 
@@ -290,7 +292,7 @@ def test_different_lists_are_refused_on_both_sides(founders):
     nodes = founders()
     shorter = {name: at for name, at in nodes.listed.items() if name != "n3"}
     for future in [nodes.start("n1"), nodes.start("n2", listed=shorter)]:
-        with pytest.raises(FormationRefused, match="start all with the same list"):
+        with pytest.raises(BootstrapError, match="start all with the same list"):
             result(future)
 
 
@@ -298,11 +300,11 @@ def test_swapped_addresses_are_refused(founders):
     nodes = founders()
     nodes.start("n1")
     swapped = nodes.listed | {"n1": nodes.listed["n3"], "n3": nodes.listed["n1"]}
-    with pytest.raises(FormationRefused, match="the node at the address of n3 refused"):
+    with pytest.raises(BootstrapError, match="the node at the address of n3 refused"):
         result(nodes.start("n2", listed=swapped))
 
 
 def test_a_list_without_the_node_itself_is_refused(founders):
     nodes = founders()
-    with pytest.raises(FormationRefused, match="not in its own list"):
+    with pytest.raises(BootstrapError, match="not in its own list"):
         result(nodes.start("n1", listed={"n2": nodes.listed["n2"]}))

@@ -9,7 +9,7 @@ from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
     Hello,
     HelloReply,
-    VersionMismatch,
+    ProtocolVersionError,
     decode_hello,
     decode_reply,
     encode_hello,
@@ -90,7 +90,7 @@ def test_a_refusal_that_only_a_later_release_knows_is_still_a_refusal():
 def test_another_version_is_told_apart_from_garbage():
     payload = bytearray(encode_hello(HELLO))
     payload[5:7] = struct.pack("!H", 9)
-    with pytest.raises(VersionMismatch, match="version 9"):
+    with pytest.raises(ProtocolVersionError, match="version 9"):
         decode_hello(bytes(payload))
 
 

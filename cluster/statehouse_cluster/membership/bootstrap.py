@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.founding import (
+from statehouse_cluster.membership.bootstrap_rules import (
     Bind,
-    FormationRefused,
+    BootstrapError,
     Found,
     Wait,
     cluster_id_of,
@@ -28,7 +28,7 @@ from statehouse_cluster.members.founding import (
 from statehouse_cluster.network.handshake import Hello, HelloReply, accepted, judge
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller, Wakeup
-from statehouse_cluster.network.probe import ProbeFailed, probe
+from statehouse_cluster.network.probe import ProbeError, probe
 
 if TYPE_CHECKING:
     import socket
@@ -47,7 +47,7 @@ REFUSAL_LINGER_S: Final = 1.0
 _POLL_S: Final = 0.05
 
 
-class FormationStopped(Exception):
+class BootstrapStoppedError(Exception):
     """The node was stopped, or its time ran out, before the cluster was formed."""
 
 
@@ -68,13 +68,13 @@ def form(
     `identity` is that of `DataDirectory.identify`; with a cluster id it is returned unchanged.
     `listed` has the peer address of each node by name, this one included. `listener` comes from
     `open_listener` and stays open; None for a single node. The `bound_members` of the result are
-    the first configuration, the same on every node. Raises FormationRefused, FormationStopped, or
-    OSError of the disk.
+    the first configuration, the same on every node. Raises BootstrapError, BootstrapStoppedError,
+    or OSError of the disk.
     """
     if identity.cluster_id:
         return identity
     if identity.name not in listed:
-        raise FormationRefused(
+        raise BootstrapError(
             f"{identity.name} is not in its own list of peers, {', '.join(sorted(listed))}; add it"
         )
     me = Member(identity.name, identity.uuid, listed[identity.name], client_address)
@@ -204,7 +204,7 @@ class _Prober:
             try:
                 reply = probe(address, hello, PROBE_TIMEOUT_S, self._certificates)
                 self.answers.append((name, reply))
-            except ProbeFailed as error:
+            except ProbeError as error:
                 self.answers.append((name, str(error)))
             self._wake()
             self._ended.wait(PROBE_INTERVAL_S)
@@ -217,12 +217,10 @@ def ask_peers(
     report: Callable[[str], None],
     certificates: Certificates | None = None,
     timeout_s: float | None = None,
-    *,
-    linger: bool = False,
 ) -> None:
     """Asks and answers until the node is settled; `linger`: goes on answering for a moment.
 
-    Raises FormationStopped at `stop` or the time-out, and what `settle` raises.
+    Raises BootstrapStoppedError at `stop` or the time-out, and what `settle` raises.
     """
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
@@ -235,15 +233,13 @@ def ask_peers(
         while waiting_for := _take_replies(node, prober):
             now = time.monotonic()
             if stop.is_set() or (give_up_at is not None and now >= give_up_at):
-                raise FormationStopped(f"{node.activity} was given up: {waiting_for}")
+                raise BootstrapStoppedError(f"{node.activity} was given up: {waiting_for}")
             if now >= report_at:
                 report(f"{node.activity}: {waiting_for}")
                 report_at = now + REPORT_INTERVAL_S
             poller.poll(_POLL_S)
             links.tick()
-        if linger:
-            _keep_answering(poller, links, stop)
-    except FormationRefused:
+    except BootstrapError:
         _keep_answering(poller, links, stop)
         raise
     finally:

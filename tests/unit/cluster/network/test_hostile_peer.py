@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
-from statehouse_cluster.interfaces import MembershipBusy, NotLeader, Role
+from statehouse_cluster.interfaces import MembershipBusyError, NotLeaderError, Role
 from statehouse_cluster.network import wire
 from statehouse_cluster.network.handshake import Hello, HelloReply
-from statehouse_cluster.network.probe import ProbeFailed, probe
+from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.network.wire import encode
 
 from tests.helpers.consensus_cluster import Cluster, Node, free_addresses
@@ -146,7 +146,7 @@ def test_a_node_that_waits_survives_callers_and_can_still_be_added(cluster: Clus
 
     def add() -> bool:
         # Terms that the callers made up cost the leader its term, once.
-        with contextlib.suppress(NotLeader, MembershipBusy):
+        with contextlib.suppress(NotLeaderError, MembershipBusyError):
             cluster.leader().consensus.add_member(address, lambda step: None)
             return True
         return False
@@ -171,6 +171,6 @@ def test_a_cluster_is_formed_while_strangers_talk(tmp_path: Path) -> None:
 
 
 def _is_served(address: str) -> bool:
-    with contextlib.suppress(ProbeFailed):
+    with contextlib.suppress(ProbeError):
         return probe(address, STRANGER, 1).ok
     return False

@@ -3,9 +3,9 @@ from random import Random
 
 import pytest
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.founding import (
+from statehouse_cluster.membership.bootstrap_rules import (
     Bind,
-    FormationRefused,
+    BootstrapError,
     Found,
     Wait,
     cluster_id_of,
@@ -84,13 +84,13 @@ def test_who_crashed_between_binding_and_founding_is_taken_in_by_any_member():
 def test_a_disk_that_is_not_the_one_the_cluster_knows_is_refused():
     answer = reply(member("b"), state="member", bound=members())
     for me, bound in ((member("a", 2), ()), (member("a", 2), members(member("a", 2)))):
-        with pytest.raises(FormationRefused, match="this disk is not the one it knows; if that"):
+        with pytest.raises(BootstrapError, match="this disk is not the one it knows; if that"):
             decide(me, bound, NAMES, {"b": answer})
 
 
 def test_a_cluster_that_does_not_know_the_node_is_refused():
     answer = reply(member("b"), state="member", bound=(member("b"), member("c")))
-    with pytest.raises(FormationRefused, match="does not know a; start this node with --join"):
+    with pytest.raises(BootstrapError, match="does not know a; start this node with --join"):
         decide(A, (), NAMES, {"b": answer})
 
 
@@ -116,7 +116,7 @@ def test_a_cluster_that_does_not_know_the_node_is_refused():
     ],
 )
 def test_what_cannot_end_well_is_refused_in_words(bound, replies, what):
-    with pytest.raises(FormationRefused, match=what):
+    with pytest.raises(BootstrapError, match=what):
         decide(A, bound, NAMES, replies)
 
 
@@ -128,7 +128,7 @@ def test_nobody_is_told_to_empty_disks_beside_a_cluster_that_may_live():
     )
     lives = reply(member("c"), state="member", bound=members())
     assert decide(A, members(), NAMES, {"b": wiped, "c": lives}) == Found(cluster_id_of(members()))
-    with pytest.raises(FormationRefused, match="nothing is stored yet"):
+    with pytest.raises(BootstrapError, match="nothing is stored yet"):
         decide(A, members(), NAMES, others(b=wiped))
 
 
@@ -159,7 +159,7 @@ class Node:
             return
         try:
             decision = decide(self.me, self.bound, NAMES, self.replies)
-        except FormationRefused:
+        except BootstrapError:
             self.refused = True
             return
         match decision:

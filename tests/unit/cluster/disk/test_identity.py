@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import (
-    AccessRefused,
     DataDirectory,
-    DirectoryInUse,
+    DirectoryInUseError,
+    DirectoryPermissionError,
     Identity,
-    IdentityDamaged,
-    IdentityRefused,
+    IdentityCorruptError,
+    IdentityError,
     check_name,
     new_identity,
 )
@@ -91,14 +91,14 @@ def test_the_layout_is_there(directory, path):
 
 def test_a_directory_of_another_node_is_refused(directory):
     directory.identify("n1")
-    with pytest.raises(IdentityRefused, match="belongs to node 'n1', not 'n2'"):
+    with pytest.raises(IdentityError, match="belongs to node 'n1', not 'n2'"):
         directory.identify("n2")
 
 
 def load_or_refuse(directory):
     try:
         return directory.load()
-    except IdentityRefused:
+    except IdentityError:
         return "refused"
 
 
@@ -120,7 +120,7 @@ def test_every_flipped_bit_is_refused_or_leaves_the_identity_as_it_was(directory
 )
 def test_damage_is_refused_and_names_the_file(directory, path, content):
     (path / "identity.json").write_bytes(content)
-    with pytest.raises(IdentityDamaged, match=r"identity\.json: .*remove this member"):
+    with pytest.raises(IdentityCorruptError, match=r"identity\.json: .*remove this member"):
         directory.load()
 
 
@@ -129,13 +129,13 @@ def test_a_changed_field_with_the_old_checksum_is_damage(directory, path):
     stored = json.loads((path / "identity.json").read_bytes())
     stored["identity"]["uuid"] = "f" * 32
     (path / "identity.json").write_text(json.dumps(stored))
-    with pytest.raises(IdentityDamaged, match="checksum"):
+    with pytest.raises(IdentityCorruptError, match="checksum"):
         directory.load()
 
 
 def test_another_format_version_is_refused_in_words(directory, path):
     (path / "identity.json").write_text('{"format_version": 3, "more": true}')
-    with pytest.raises(IdentityRefused, match="format version 3, this release reads 1 and 2"):
+    with pytest.raises(IdentityError, match="format version 3, this release reads 1 and 2"):
         directory.load()
 
 
@@ -149,7 +149,7 @@ def test_an_identity_that_is_gone_while_data_is_there_is_damage(directory, path)
     (path / "identity.json").unlink()
     assert directory.load() is None
     (directory.journal / "1.segment").write_bytes(b"promises")
-    with pytest.raises(IdentityDamaged, match="is missing"):
+    with pytest.raises(IdentityCorruptError, match="is missing"):
         directory.identify("n1")
 
 
@@ -168,7 +168,7 @@ def test_a_crash_while_storing_leaves_the_old_or_the_new_identity(path, operatio
 
 
 def test_a_second_use_of_the_directory_is_refused_in_words(directory, path):
-    with pytest.raises(DirectoryInUse, match=f"{path} is in use by process {os.getpid()}"):
+    with pytest.raises(DirectoryInUseError, match=f"{path} is in use by process {os.getpid()}"):
         DataDirectory.open(path)
     directory.identify("n1")
 
@@ -181,7 +181,9 @@ def test_what_another_user_made_is_no_damage(path, monkeypatch):
     monkeypatch.setattr(os, "access", lambda file, _: file.name not in foreign)
     DataDirectory.open(path).close()
     foreign.add("current.json")
-    with pytest.raises(AccessRefused, match=rf"current.json: give all .*`chown -R USER {path}`"):
+    with pytest.raises(
+        DirectoryPermissionError, match=rf"current.json: give all .*`chown -R USER {path}`"
+    ):
         DataDirectory.open(path)
     foreign.clear()
     DataDirectory.open(path).close()
@@ -190,10 +192,10 @@ def test_what_another_user_made_is_no_damage(path, monkeypatch):
 def test_another_process_is_refused_too_and_the_lock_ends_with_its_holder(directory, path):
     program = (
         "import sys, pathlib\n"
-        "from statehouse_cluster.disk.identity import DataDirectory, DirectoryInUse\n"
+        "from statehouse_cluster.disk.identity import DataDirectory, DirectoryInUseError\n"
         "try:\n"
         "    DataDirectory.open(pathlib.Path(sys.argv[1]))\n"
-        "except DirectoryInUse as refusal:\n"
+        "except DirectoryInUseError as refusal:\n"
         "    sys.exit(str(refusal))\n"
     )
     run = [sys.executable, "-c", program, str(path)]

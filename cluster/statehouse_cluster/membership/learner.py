@@ -14,27 +14,39 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from statehouse_cluster.interfaces import (
     AddProgress,
     Member,
-    MembershipBusy,
-    MembershipRefused,
-    NotLeader,
+    MembershipBusyError,
+    MembershipRejectedError,
+    NotLeaderError,
 )
 from statehouse_cluster.network.handshake import outdated
-from statehouse_cluster.network.probe import ProbeFailed, probe
+from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import Change, majority
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from statehouse_cluster.network.handshake import HelloReply
+    from statehouse_cluster.disk.identity import Identity
+    from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose
     from statehouse_cluster.raft.configuration import Configuration
     from statehouse_cluster.raft.engine import Engine
-    from statehouse_cluster.startup import Parts
+    from statehouse_cluster.settings import ClusterSettings
+    from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 _T = TypeVar("_T")
 
 _PROBE_S = 2.0
 _LOOK_S = 0.05
 _CLOSE_ENOUGH_ENTRIES = 64
+
+
+class Parts(Protocol):
+    """The subset of `startup.Parts` that is needed to add a member."""
+
+    settings: ClusterSettings
+    identity: Identity
+    snapshots: SnapshotTransfer
+
+    def hello(self, purpose: Purpose) -> Hello: ...
 
 
 class RaftThread(Protocol):
@@ -58,7 +70,7 @@ def add_member(
         reply.name, reply.uuid, reply.peer_address or peer_address, reply.client_address
     )
     if reply.level < configuration.level:
-        raise MembershipRefused(outdated(reply.name, reply.level, configuration.level))
+        raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
     has_begun = False
 
     def start(engine: Engine) -> None:
@@ -85,21 +97,21 @@ def add_member(
 
 
 def _look_at(parts: Parts, configuration: Configuration, peer_address: str) -> HelloReply:
-    """The node at an address; MembershipRefused unless it can be added."""
+    """The node at an address; MembershipRejectedError unless it can be added."""
     try:
         reply = probe(peer_address, parts.hello("probe"), _PROBE_S, parts.settings.certificates)
-    except ProbeFailed as error:
-        raise MembershipRefused(
+    except ProbeError as error:
+        raise MembershipRejectedError(
             f"no node answers at {error}; start it with --join, and name its address for peers, "
             "not the one for clients"
         ) from error
     if any(member.uuid == reply.uuid for member in configuration.members):
-        raise MembershipRefused(
+        raise MembershipRejectedError(
             f"the node {reply.name} at {peer_address} belongs to this cluster already; "
             "`statehousectl cluster members` shows whether it votes"
         )
     if not _can_join(reply, parts.identity.cluster_id, configuration):
-        raise MembershipRefused(
+        raise MembershipRejectedError(
             f"the node {reply.name} at {peer_address} is {reply.state}"
             f"{f' in cluster {reply.cluster_id}' if reply.cluster_id else ''}; only a node started "
             "with --join and an empty data directory can be added"
@@ -124,30 +136,30 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
 def begin(engine: Engine, parts: Parts, member: Member) -> None:
     """Starts replicating to a node that does not vote yet.
 
-    Raises NotLeader, MembershipBusy or MembershipRefused.
+    Raises NotLeaderError, MembershipBusyError or MembershipRejectedError.
     """
     if not engine.is_ready():
-        raise NotLeader
+        raise NotLeaderError
     if engine.learners():
-        raise MembershipBusy(f"{sorted(engine.learners())[0]} is being added; try again later")
+        raise MembershipBusyError(f"{sorted(engine.learners())[0]} is being added; try again later")
     configuration = engine.configuration()
     myself = configuration.get(engine.name)
     if myself is not None and not myself.peer_address:
-        raise MembershipRefused(
+        raise MembershipRejectedError(
             f"{engine.name} was founded without an address for its peers, so none can be added; "
             "stop it and give it one, with all of its history: statehoused recover --from DATA "
             "--new-cluster --data NEW --listen HOST:PORT --peer-listen HOST:PORT"
         )
     if configuration.get(member.name) is not None:
-        raise MembershipRefused(
+        raise MembershipRejectedError(
             f"a member named {member.name} exists already; if its disk or machine is lost, remove "
             "it first, else give the new node another name"
         )
     if member.name in engine.applied_configuration().names:
         # Late messages of the removed disk would count for the new one.
-        raise MembershipBusy(f"the removal of {member.name} is not committed yet; try again")
+        raise MembershipBusyError(f"the removal of {member.name} is not committed yet; try again")
     if member.uuid in configuration.removed:
-        raise MembershipRefused(
+        raise MembershipRejectedError(
             f"the disk of {member.name} was removed before; start it with an empty data directory"
         )
     parts.snapshots.forget(member.name)
@@ -172,7 +184,7 @@ def _catch_up(
         if behind <= _CLOSE_ENOUGH_ENTRIES and matched > 0:
             return
         if problem := parts.snapshots.problem(member.name):
-            raise MembershipRefused(
+            raise MembershipRejectedError(
                 f"{member.name} cannot take the state of the cluster: {problem}; mend that, then "
                 "add it again"
             )
@@ -180,7 +192,7 @@ def _catch_up(
         if (matched, sent) != seen or phase == "preparing":
             seen, moved_at = (matched, sent), time.monotonic()
         elif time.monotonic() > moved_at + silence_s:
-            raise MembershipRefused(
+            raise MembershipRejectedError(
                 f"{member.name} made no progress for {silence_s} s and was let go; see its log"
             )
         time.sleep(_LOOK_S)
@@ -188,6 +200,6 @@ def _catch_up(
 
 def _behind(engine: Engine, name: str) -> tuple[int, int]:
     if not engine.is_leader() or name not in engine.learners():
-        raise NotLeader
+        raise NotLeaderError
     matched = engine.match_index(name)
     return engine.log.last_index - matched, matched

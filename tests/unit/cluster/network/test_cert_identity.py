@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_cluster.network.names import Names, names_in
+from statehouse_cluster.network.cert_identity import Names, names_in
 
 OWN = [
     (["statehouse://node/n1"], "node/n1"),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from statehouse_cluster.network.handshake import encode_hello
 from statehouse_cluster.network.incoming import PENDING_MAX
-from statehouse_cluster.network.probe import ProbeFailed, open_stream, probe
+from statehouse_cluster.network.probe import ProbeError, open_stream, probe
 from statehouse_cluster.network.wire import frame
 
 from tests.helpers.certificates import Authority
@@ -179,7 +179,7 @@ def test_a_probe_believes_the_certificate_only(
     liar = make("b", certificate="c")
     asked = in_thread(lambda: probe(liar.address, liar.hello(name="a"), 5, authority.node("a")))
     until(asked.done, liar, what="the probe's end")
-    with pytest.raises(ProbeFailed, match="it says that it is b, and its certificate c"):
+    with pytest.raises(ProbeError, match="it says that it is b, and its certificate c"):
         asked.result()
 
 

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from statehouse_cluster.disk.boots import Boots
-from statehouse_cluster.disk.identity import IdentityRefused
+from statehouse_cluster.disk.identity import IdentityError
+from statehouse_cluster.disk.incarnation import Boots
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.recognition import Recognition, reminded
+from statehouse_cluster.membership.rollback_detection import RollbackDetector, reminded
 from statehouse_cluster.network.handshake import accepted, judge, outdated, refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Final, NoReturn
 
-    from statehouse_cluster.disk.boots import LastSeen
-    from statehouse_cluster.members.recognition import Inquire
+    from statehouse_cluster.disk.incarnation import LastSeen
+    from statehouse_cluster.membership.rollback_detection import Inquire
     from statehouse_cluster.network.handshake import Hello, HelloReply, State
     from statehouse_cluster.network.tls import Stream
     from statehouse_cluster.raft.engine import Engine
@@ -34,11 +34,11 @@ ASK_MEMBERS_S: Final = 1.0
 """The members are asked about unknown nodes this often, at most."""
 
 
-class Outdated(IdentityRefused):
+class OutdatedNodeError(IdentityError):
     """The cluster has a later feature level than this program knows; the text says what to do."""
 
 
-class OldCopy(IdentityRefused):
+class StaleDataDirectoryError(IdentityError):
     """Another member remembers more of this node's disk than the disk itself; the text says what
     is safe to do."""
 
@@ -72,7 +72,7 @@ class Admission:
         self._hang_up = hang_up
         self._inquire = inquire
         self._clock = clock
-        self._recognition = Recognition(seen, inquire, lambda disks: update(peers=disks))
+        self._recognition = RollbackDetector(seen, inquire, lambda disks: update(peers=disks))
         self._vouched: dict[str, Member] = {}
         """By name: members that others know, and this log does not yet."""
         self._unrecognised: set[str] = set()
@@ -163,21 +163,21 @@ class Admission:
         self._engine().link_down(name)
 
     def on_refused(self, name: str, reply: HelloReply) -> None:
-        """Raises OldCopy or Outdated, which end the node, if a member proves that it is so."""
+        """Raises StaleDataDirectoryError or OutdatedNodeError if a member proves either."""
         if self._is_proof(name, reply):
             if reply.code == "removed":
                 self._engine().mark_removed()
             elif reply.code == "old-copy":
                 self._end_as_old_copy(reply.text)
             elif reply.code == "outdated":
-                raise Outdated(reply.text)
+                raise OutdatedNodeError(reply.text)
         member = self._engine().configuration().get(name)
         if reply.code == "unknown-member" and member is not None and member.uuid == reply.uuid:
             self._recognition.remind(member, self.me)
 
     def _end_as_old_copy(self, why: str) -> NoReturn:
         self._update(old_copy=why)
-        raise OldCopy(why)
+        raise StaleDataDirectoryError(why)
 
     def _is_proof(self, name: str, reply: HelloReply) -> bool:
         """Whether a member in good standing refuses this very disk."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from statehouse_cluster.disk.boots import Boots
+from statehouse_cluster.disk.incarnation import Boots
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.admission import Admission
+from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.network.handshake import Hello, HelloReply
 from statehouse_cluster.raft.configuration import Configuration
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import JournalDamaged, JournalFailed, encode_record
+from statehouse_cluster.disk.record import JournalCorruptError, JournalFailedError, encode_record
 from statehouse_cluster.disk.segment import parse_segment_name
 
 from tests.simulation.files import SECTOR_BYTES, SimulatedFiles
@@ -64,10 +64,10 @@ class Disk:
         names = self.files.list_directory(DIRECTORY)
         return {name: self.files.content(DIRECTORY / name) for name in names}
 
-    def refuses(self, words: str) -> JournalDamaged:
+    def refuses(self, words: str) -> JournalCorruptError:
         """Opening is refused with these words and leaves every byte as it was."""
         stored = self.everything()
-        with pytest.raises(JournalDamaged, match=words) as caught:
+        with pytest.raises(JournalCorruptError, match=words) as caught:
             self.open()
         assert self.everything() == stored
         assert self.reports == []
@@ -106,7 +106,7 @@ def test_no_flipped_bit_anywhere_loses_an_entry_or_the_vote(last_batch):
             disk.flip(path, byte, random.randrange(8))
             try:
                 journal = disk.open()
-            except JournalDamaged as error:
+            except JournalCorruptError as error:
                 refused.append(error.path)
             else:
                 assert content(journal) == disk.entries
@@ -314,9 +314,9 @@ def test_damage_that_comes_while_the_journal_is_open_is_never_read_as_an_entry()
     path = disk.segments[1]
     base_index = parse_segment_name(path.name)[1]
     disk.flip(path, 100, 3)
-    with pytest.raises(JournalDamaged, match="was read before and is gone now"):
+    with pytest.raises(JournalCorruptError, match="was read before and is gone now"):
         journal.entry(base_index)
-    with pytest.raises(JournalFailed):
+    with pytest.raises(JournalFailedError):
         journal.entry(base_index)
 
 

@@ -11,7 +11,7 @@ import pytest
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.files import Files, RealFiles
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import JournalFailed
+from statehouse_cluster.disk.record import JournalFailedError
 
 from tests.simulation.files import SimulatedFiles
 
@@ -366,9 +366,9 @@ def test_a_closed_journal_takes_no_more_calls(place):
     journal.close()
     journal.close()
     for call in calls(journal):
-        with pytest.raises(JournalFailed, match="it was closed"):
+        with pytest.raises(JournalFailedError, match="it was closed"):
             call()
-    with pytest.raises(JournalFailed):
+    with pytest.raises(JournalFailedError):
         list(view)
     assert journal.last_index == 3
 
@@ -419,7 +419,7 @@ def test_after_an_error_of_the_disk_every_call_is_refused_and_no_sync_is_tried_a
                 break
             after = place.files.operation_count
             for call in calls(journal):
-                with pytest.raises(JournalFailed, match="Stop this process"):
+                with pytest.raises(JournalFailedError, match="Stop this process"):
                     call()
             assert place.files.operation_count == after, "the disk was touched again"
             assert journal.term in (1, 99)

@@ -7,8 +7,8 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from statehouse_cluster import joining
-from statehouse_cluster.interfaces import Member, MembershipBusy, MembershipRefused
+from statehouse_cluster.interfaces import Member, MembershipBusyError, MembershipRejectedError
+from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.settings import Timing
 from statehouse_cluster.snapshots.transfer import Progress
@@ -39,7 +39,7 @@ def now(monkeypatch) -> list[float]:
     def sleep(duration_s: float) -> None:
         seconds[0] += duration_s
 
-    monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=lambda: seconds[0], sleep=sleep))
+    monkeypatch.setattr(learner, "time", SimpleNamespace(monotonic=lambda: seconds[0], sleep=sleep))
     return seconds
 
 
@@ -48,8 +48,8 @@ def catch_up(snapshots: Snapshots) -> list[str]:
     phases: list[str] = []
     parts = SimpleNamespace(snapshots=snapshots, settings=SimpleNamespace(timing=Timing()))
     raft = SimpleNamespace(call=lambda action: (500, 0))
-    with pytest.raises(MembershipRefused) as refusal:
-        joining._catch_up(raft, parts, N4, lambda step: phases.append(step.phase))
+    with pytest.raises(MembershipRejectedError) as refusal:
+        learner._catch_up(raft, parts, N4, lambda step: phases.append(step.phase))
     return [*dict.fromkeys(phases), str(refusal.value)]
 
 
@@ -94,37 +94,39 @@ def test_a_node_that_a_busy_leader_took_too_late_is_let_go(others, monkeypatch):
         drop_learner=learners.pop,
     )
     reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=9)
-    monkeypatch.setattr(joining, "_look_at", lambda *_: reply)
+    monkeypatch.setattr(learner, "_look_at", lambda *_: reply)
     parts = SimpleNamespace(snapshots=SimpleNamespace(forget=lambda name: None))
     raft = BusyRaft(engine)
     with pytest.raises(TimeoutError):
-        joining.add_member(raft, parts, "n4:1", lambda step: None)
+        learner.add_member(raft, parts, "n4:1", lambda step: None)
     for action in raft.inbox:
-        with suppress(MembershipBusy):
+        with suppress(MembershipBusyError):
             action(engine)
     assert learners == others
 
 
 def look_at(node, monkeypatch, *members):
     """What a leader makes of n4; `members` are those of its log."""
-    monkeypatch.setattr(joining, "probe", lambda *_: SimpleNamespace(name="n4", uuid="u4", **node))
+    monkeypatch.setattr(learner, "probe", lambda *_: SimpleNamespace(name="n4", uuid="u4", **node))
     parts = SimpleNamespace(
         identity=SimpleNamespace(cluster_id="c1"),
         hello=lambda _: None,
         settings=SimpleNamespace(certificates=None),
     )
-    return joining._look_at(parts, Configuration(members), "h:1").name
+    return learner._look_at(parts, Configuration(members), "h:1").name
 
 
 def test_a_node_that_takes_itself_for_a_member_is_added_if_its_history_is_the_clusters(monkeypatch):
     n1, n2, n3, n4 = (Member(f"n{n}", f"u{n}", "", "") for n in (1, 2, 3, 4))
     node = {"state": "member", "cluster_id": "c1", "members": (n1, n2, n3, n4)}
     assert look_at(node, monkeypatch, n1, n2, n3) == "n4"
-    with pytest.raises(MembershipRefused, match="n4 at h:1 belongs to this cluster already"):
+    with pytest.raises(MembershipRejectedError, match="n4 at h:1 belongs to this cluster already"):
         look_at(node, monkeypatch, n1, n2, n3, n4)
     # A copy of n1 has added it, to a cluster that went its own way.
     node["members"] = (n1, n4)
-    with pytest.raises(MembershipRefused, match="only a node started with --join and an empty"):
+    with pytest.raises(
+        MembershipRejectedError, match="only a node started with --join and an empty"
+    ):
         look_at(node, monkeypatch, n1, n2, n3)
 
 
@@ -136,5 +138,5 @@ def test_a_name_is_free_once_the_removal_of_its_disk_is_applied():
         configuration=lambda: Configuration(removed=("an older disk",)),
         applied_configuration=lambda: Configuration((replace(N4, uuid="an older disk"),)),
     )
-    with pytest.raises(MembershipBusy, match="the removal of n4 is not committed yet"):
-        joining.begin(engine, SimpleNamespace(), N4)
+    with pytest.raises(MembershipBusyError, match="the removal of n4 is not committed yet"):
+        learner.begin(engine, SimpleNamespace(), N4)

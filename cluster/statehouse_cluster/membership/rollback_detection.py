@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from statehouse_cluster.disk.boots import Boots, LastSeen, forgotten, is_proven
+from statehouse_cluster.disk.incarnation import Boots, LastSeen, forgotten, is_proven
 from statehouse_cluster.network.handshake import HelloReply
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Inquire(Protocol):
     ) -> None: ...
 
 
-class Recognition:
+class RollbackDetector:
     """What one node remembers of the others' disks."""
 
     def __init__(

@@ -50,7 +50,7 @@ _BEGIN_ANEW = (
 )
 
 
-class FormationRefused(Exception):
+class BootstrapError(Exception):
     """These nodes cannot become a cluster as they are; the text says why and what to do."""
 
 
@@ -95,10 +95,10 @@ def decide(
     """The next step of a node that is no member yet.
 
     `bound` is the configuration it agreed to, empty before that; `listed` all names, its own
-    included; `replies` the last reply of each other node. FormationRefused if it cannot end well.
+    included; `replies` the last reply of each other node. BootstrapError if it cannot end well.
     """
     if bound and {member.name for member in bound} != set(listed):
-        raise FormationRefused(
+        raise BootstrapError(
             f"{me.name} has already agreed to form a cluster of {_names(m.name for m in bound)}, "
             f"but was now started with {_names(listed)}; start it with the first list"
         )
@@ -115,7 +115,7 @@ def decide(
             f"{_names(missing)} did not answer yet" + (f", and {conflict}" * bool(conflict))
         )
     if conflict:
-        raise FormationRefused(f"{conflict}; {_BEGIN_ANEW}")
+        raise BootstrapError(f"{conflict}; {_BEGIN_ANEW}")
     if not bound:
         return Bind(_first_configuration(me, replies))
     unbound = [name for name, reply in replies.items() if not reply.cluster_id]
@@ -133,21 +133,21 @@ def _conflict(
 ) -> str:
     """Why these disks cannot form a cluster with each other, or "".
 
-    Raises FormationRefused where a setting is wrong.
+    Raises BootstrapError where a setting is wrong.
     """
     if not reply.ok:
-        raise FormationRefused(f"the node at the address of {name} refused: {reply.text}")
+        raise BootstrapError(f"the node at the address of {name} refused: {reply.text}")
     if reply.name != name:
-        raise FormationRefused(
+        raise BootstrapError(
             f"the node at the address of {name} is {reply.name}; correct the list of peers"
         )
     if reply.state != "forming":
-        raise FormationRefused(
+        raise BootstrapError(
             f"{name} is {reply.state}, it does not form a cluster; start all listed nodes with the "
             "same list, with empty data directories and without --join"
         )
     if {member.name for member in reply.members} != set(listed):
-        raise FormationRefused(
+        raise BootstrapError(
             f"{me.name} was told to form a cluster of {_names(listed)}, {name} one of "
             f"{_names(member.name for member in reply.members)}; start all with the same list"
         )
@@ -162,11 +162,11 @@ def _check_member(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> N
     if bound and cluster_id_of(bound) == reply.cluster_id:
         return
     if all(member.name != me.name for member in reply.members):
-        raise FormationRefused(
+        raise BootstrapError(
             f"{reply.name} is a member of cluster {reply.cluster_id}, which does not know "
             f"{me.name}; start this node with --join and add it"
         )
-    raise FormationRefused(_NOT_THIS_DISK)
+    raise BootstrapError(_NOT_THIS_DISK)
 
 
 def _bound_conflict(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> str:
@@ -188,13 +188,13 @@ def _first_configuration(me: Member, replies: Mapping[str, HelloReply]) -> tuple
     ]
     members = tuple(sorted([me, *others], key=lambda member: member.name))
     if len({member.uuid for member in members}) < len(members):
-        raise FormationRefused(
+        raise BootstrapError(
             f"two of {_names(m.name for m in members)} have the same uuid: a data directory was "
             f"copied; {_BEGIN_ANEW}"
         )
     for name, reply in replies.items():
         if reply.cluster_id not in ("", cluster_id_of(members)):
-            raise FormationRefused(
+            raise BootstrapError(
                 f"{name} has agreed to another first configuration, since a disk or an address "
                 f"changed in between; {_BEGIN_ANEW}"
             )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from statehouse_cluster.disk.boots import Boots
+from statehouse_cluster.disk.incarnation import Boots
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.members.recognition import DISKS_MAX, Recognition, reminded
+from statehouse_cluster.membership.rollback_detection import DISKS_MAX, RollbackDetector, reminded
 from statehouse_cluster.network.handshake import Hello, HelloReply
 
 ME = Hello("raft", "n2", "u2", "c1", "n2:1", "n2:2", boots=Boots(1, ("secret",)))
@@ -28,7 +28,7 @@ class Node:
     def __init__(self, seen=()):
         self.inquiries = []
         self.stored = tuple(seen)
-        self.recognition = Recognition(seen, self.inquire, self.remember)
+        self.recognition = RollbackDetector(seen, self.inquire, self.remember)
 
     def inquire(self, address, question, done):
         self.inquiries.append((address, question, done))

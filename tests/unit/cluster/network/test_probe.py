@@ -8,7 +8,7 @@ import pytest
 from statehouse_cluster.network.addresses import Resolver, parse
 from statehouse_cluster.network.handshake import encode_hello, encode_reply
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
-from statehouse_cluster.network.probe import Inquiries, ProbeFailed, open_stream, probe
+from statehouse_cluster.network.probe import Inquiries, ProbeError, open_stream, probe
 from statehouse_cluster.network.wire import frame
 
 from tests.helpers.peers import Peer
@@ -88,13 +88,13 @@ def test_a_stream_carries_bytes_after_its_hello(served):
 def test_nobody_there_is_a_failed_probe(stranger):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    with pytest.raises(ProbeFailed, match=f"127.0.0.1:{port}"):
+    with pytest.raises(ProbeError, match=f"127.0.0.1:{port}"):
         probe(f"127.0.0.1:{port}", stranger, 1.0)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host.invalid:5"])
 def test_an_address_that_leads_nowhere_is_a_failed_probe(address, stranger):
-    with pytest.raises(ProbeFailed, match=address):
+    with pytest.raises(ProbeError, match=address):
         probe(address, stranger, 1.0)
 
 
@@ -109,7 +109,7 @@ def test_an_address_that_leads_nowhere_is_a_failed_probe(address, stranger):
     ],
 )
 def test_an_answer_of_something_else_is_a_failed_probe(data, what, stranger):
-    with answering(data) as address, pytest.raises(ProbeFailed, match=what):
+    with answering(data) as address, pytest.raises(ProbeError, match=what):
         probe(address, stranger, 5.0)
 
 
@@ -118,12 +118,12 @@ def test_more_than_a_reply_is_a_failed_probe(stranger):
     reply = frame(encode_reply(peer.admit(stranger)))
     peer.close()
     for extra in (b"\0", frame(encode_hello(stranger))):
-        with answering(reply + extra) as address, pytest.raises(ProbeFailed, match="more than"):
+        with answering(reply + extra) as address, pytest.raises(ProbeError, match="more than"):
             probe(address, stranger, 5.0)
 
 
 def test_silence_is_a_failed_probe_when_its_time_is_over(stranger):
-    with answering(b"", then_close=False) as address, pytest.raises(ProbeFailed, match="timed out"):
+    with answering(b"", then_close=False) as address, pytest.raises(ProbeError, match="timed out"):
         probe(address, stranger, 0.2)
 
 

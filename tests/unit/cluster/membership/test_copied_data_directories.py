@@ -6,8 +6,8 @@ import shutil
 from typing import TYPE_CHECKING
 
 import pytest
-from statehouse_cluster.members.admission import OldCopy
-from statehouse_cluster.startup import StartRefused
+from statehouse_cluster.membership.admission import StaleDataDirectoryError
+from statehouse_cluster.startup import StartupError
 
 from tests.helpers.consensus_cluster import Cluster, Node, Words, free_addresses
 from tests.helpers.waiting import eventually
@@ -58,7 +58,7 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
     eventually(lambda: cluster.leader().name == other, what="another leader")
     shutil.rmtree(data)
     shutil.copytree(copy, data)
-    for expected in (OldCopy, StartRefused):
+    for expected in (StaleDataDirectoryError, StartupError):
         restored = cluster.start(name)
         eventually(lambda node=restored: node.faults, what=f"{name} ends")
         assert isinstance(restored.faults[0], expected)
@@ -105,7 +105,7 @@ def test_a_copy_from_when_a_node_was_alone_does_not_found_a_second_cluster(tmp_p
     cluster.say("on")
     restored = put_back(cluster, "n1", tmp_path / "copy")
     eventually(lambda: restored.faults, what="n1 ends")
-    assert isinstance(restored.faults[0], OldCopy)
+    assert isinstance(restored.faults[0], StaleDataDirectoryError)
     cluster.kill("n1")
     cluster.say("further")
     cluster.close()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from statehouse_cluster.network import certificates
-from statehouse_cluster.network.certificates import CertificatesRefused, NodeCertificates
+from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
 from tests.helpers.certificates import Authority
 
@@ -65,7 +65,7 @@ REFUSALS = {
 @pytest.mark.parametrize("case", REFUSALS)
 def test_files_that_do_not_fit_are_refused_with_what_to_do(authority: Authority, case: str) -> None:
     make, reason = REFUSALS[case]
-    with pytest.raises(CertificatesRefused, match=reason):
+    with pytest.raises(CertificateError, match=reason):
         NodeCertificates(make(authority), "n1", ["127.0.0.1"], print, print)
 
 
@@ -78,7 +78,7 @@ def test_files_of_another_user_are_not_taken_for_bad_ones(
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
     monkeypatch.setattr(Path, "read_bytes", refuse)
-    with pytest.raises(CertificatesRefused, match=r"may not read .*ca\.crt: give .* by chown -R"):
+    with pytest.raises(CertificateError, match=r"may not read .*ca\.crt: give .* by chown -R"):
         NodeCertificates(folder, "n1", [], print, print)
 
 
@@ -161,7 +161,7 @@ def test_a_key_that_root_lends_to_the_group_is_as_good_as_a_secret_of_kubernetes
     if os.getuid() == 0:
         NodeCertificates(folder, "n1", [], print, print)
     else:
-        with pytest.raises(CertificatesRefused, match="chmod 600"):
+        with pytest.raises(CertificateError, match="chmod 600"):
             NodeCertificates(folder, "n1", [], print, print)
 
 
