@@ -11,7 +11,7 @@ import pytest
 from statehouse.testing.processes import FREE_PORTS, PEER_PORT_OFFSET
 
 from statehouse import Statehouse
-from tests.helpers.lone_daemon import DAEMON, running
+from tests.helpers.daemon import DAEMON, running
 from tests.helpers.machines import Machines
 
 DATA = Path(__file__).resolve().parents[1] / "data"
@@ -61,7 +61,7 @@ def test_the_page_for_operators_leads_to_this_release(tmp_path):
     with tarfile.open(DATA / "0.1.0" / "node.tar.gz") as packed:
         packed.extractall(tmp_path, filter="data")
     machine = Machines(tmp_path, size=1)
-    address = machine.places[0].client_address
+    address = machine.nodes[0].client_address
     machine.written |= {
         "/opt/statehouse/bin/pip install": "true",
         "<checkout or wheel>": "",
@@ -70,7 +70,7 @@ def test_the_page_for_operators_leads_to_this_release(tmp_path):
     }
     try:
         # The last one asks the members where they listened when the data was packed.
-        machine.follow("Upgrades", slice(2, 4))
+        machine.run_section("Upgrades", slice(2, 4))
         with machine.client() as client:
             assert all(step.ok for step in client.verify(address=address))
     finally:

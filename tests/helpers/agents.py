@@ -28,12 +28,12 @@ def remove(client: Statehouse, agent_id: str, key: str) -> int:
     return tx.commit_ts
 
 
-def held(client: Statehouse, agent_id: str, **options: object) -> dict[str, object]:
+def values_of(client: Statehouse, agent_id: str, **options: object) -> dict[str, object]:
     snapshot = client.snapshot(agent_id, **options)
     return {key: record.value for key, record in snapshot.records.items()}
 
 
-def refusal(call: Callable[..., object], *arguments: object, **options: object) -> str:
+def error_message(call: Callable[..., object], *arguments: object, **options: object) -> str:
     """What the error says that this call must raise."""
     with pytest.raises(StatehouseError) as refused:
         call(*arguments, **options)

@@ -31,7 +31,7 @@ QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_
 PATIENT = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
 
 
-class Words:
+class WordList:
     """A durable list of words; every apply rewrites its file."""
 
     def __init__(self, path: Path) -> None:
@@ -118,7 +118,7 @@ class Node:
         self.faults: list[BaseException] = []
         self.lines: list[str] = []
         self.directory = DataDirectory.open(folder / name)
-        self.machine = Words(folder / name / "state" / "words.json")
+        self.machine = WordList(folder / name / "state" / "words.json")
         self.consensus = Consensus(
             ClusterSettings(
                 name=name,
@@ -139,7 +139,7 @@ class Node:
         )
         self.consensus.start()
 
-    def say(self, word: str) -> int:
+    def commit(self, word: str) -> int:
         ticket = _Ticket()
         self.consensus.propose_all([(word.encode(), ticket)])
         return ticket.result()
@@ -233,7 +233,7 @@ class Cluster:
 
         eventually(is_settled, what="all connected")
 
-    def calm(self) -> None:
+    def stabilize_leader(self) -> None:
         """Whoever leads now keeps the lead while the machine stands still for some seconds.
 
         A link that closes still has an election at once.
@@ -244,7 +244,7 @@ class Cluster:
             engine._timing = PATIENT
             engine._SyncObj__conf.leaderFallbackTimeout = PATIENT.leader_fallback_s
 
-    def say(self, word: str) -> int:
+    def commit(self, word: str) -> int:
         """Has the word committed, once; returns its place."""
         is_open = False
 
@@ -254,7 +254,7 @@ class Cluster:
             try:
                 if is_open and leader.barrier() and word in leader.machine.words:
                     return leader.machine.words.index(word) + 1
-                return leader.say(word)
+                return leader.commit(word)
             except NotLeaderError:
                 return None
             except OutcomeUnknownError:

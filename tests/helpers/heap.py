@@ -15,7 +15,7 @@ _libc = ctypes.CDLL("libc.so.6")
 _libc.mallinfo2.restype = _Mallinfo
 
 
-def held_bytes():
+def allocated_bytes():
     """Bytes that were asked of glibc's malloc and not given back."""
     found = _libc.mallinfo2()
     return found.uordblks + found.hblkhd

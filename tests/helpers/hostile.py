@@ -57,7 +57,7 @@ class HostileMember(Peer):
         self.links.drop(name)
 
 
-def say(address: str, hello: Hello, payload: bytes) -> HelloReply | None:
+def send_after_hello(address: str, hello: Hello, payload: bytes) -> HelloReply | None:
     """Says hello, then something else, and returns when the node has dealt with both.
 
     None if it closed the connection without a reply.

@@ -51,29 +51,29 @@ class Machines:
         self.folder = folder
         # It only knows free ports.
         places = LocalCluster(folder / "places", nodes=size)
-        self.places = [places.node(number) for number in range(1, size + 1)]
+        self.nodes = [places.node(number) for number in range(1, size + 1)]
         (folder / "starts").write_text(STARTS)
         bin_folder = Path(sys.executable).parent
         self.environment = {
             **os.environ,
             "PATH": f"{bin_folder}{os.pathsep}{os.environ['PATH']}",
             "BASH_ENV": str(folder / "starts"),
-            "STATEHOUSE_URL": self.places[0].client_address,
+            "STATEHOUSE_URL": self.nodes[0].client_address,
         }
-        self.written = {" &\n": "\n", "/etc/statehouse.toml": "statehouse.toml"}
-        for number, place in enumerate(self.places, 1):
-            self.written[f"127.0.0.1:5005{number}"] = place.client_address
-            self.written[f"127.0.0.1:5105{number}"] = place.peer_address
-            self.written[f"10.0.0.{number}:51051"] = place.peer_address
+        self.replacements = {" &\n": "\n", "/etc/statehouse.toml": "statehouse.toml"}
+        for number, place in enumerate(self.nodes, 1):
+            self.replacements[f"127.0.0.1:5005{number}"] = place.client_address
+            self.replacements[f"127.0.0.1:5105{number}"] = place.peer_address
+            self.replacements[f"10.0.0.{number}:51051"] = place.peer_address
 
-    def follow(self, heading, which=slice(None)):
+    def run_section(self, heading, which=slice(None)):
         """Does what the page says under a heading, or some of its snippets."""
         snippets = section(heading)[which]
         done = markdown.run(
             snippets,
             folder=self.folder,
             environment=self.environment,
-            replacements=self.written,
+            replacements=self.replacements,
         )
         assert done > 0
 
@@ -84,23 +84,23 @@ class Machines:
 
     def node(self, number, *, joins=False):
         """The flags of a node with certificates."""
-        place, name = self.places[number - 1], f"n{number}"
-        peers = [f"n{one}={other.peer_address}" for one, other in enumerate(self.places[:3], 1)]
+        place, name = self.nodes[number - 1], f"n{number}"
+        peers = [f"n{one}={other.peer_address}" for one, other in enumerate(self.nodes[:3], 1)]
         return (
             f"--name {name} --listen {place.client_address} --data data-{name} "
             f"--secure secure/{name} --peer-listen {place.peer_address} "
             + ("--join" if joins else f"--peers {','.join(peers)}")
         )
 
-    def settle(self, number, data, *, joins=False):
+    def write_config(self, number, data, *, joins=False):
         """Writes /etc/statehouse.toml of a machine."""
-        place = self.places[number - 1]
-        self.written["/var/lib/statehouse/data"] = str(self.folder / data)
+        place = self.nodes[number - 1]
+        self.replacements["/var/lib/statehouse/data"] = str(self.folder / data)
         text = SETTINGS.format(name=f"n{number}", listen=place.client_address, data=data)
         if joins:
             text += f'join = true\npeer_listen = "{place.peer_address}"'
         else:
-            peers = [f'n{one} = "{other.peer_address}"' for one, other in enumerate(self.places, 1)]
+            peers = [f'n{one} = "{other.peer_address}"' for one, other in enumerate(self.nodes, 1)]
             text += "\n".join(["[peers]", *peers])
         (self.folder / "statehouse.toml").write_text(text)
 
@@ -124,4 +124,4 @@ class Machines:
         return False
 
     def client(self, timeout=60):
-        return Statehouse(self.places[0].client_address, timeout=timeout)
+        return Statehouse(self.nodes[0].client_address, timeout=timeout)

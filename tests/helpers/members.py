@@ -31,7 +31,7 @@ def remove(client: Statehouse, name: str) -> None:
     _repeat(lambda: client.remove_member(name), f"no member named {name}", f"{name} removed")
 
 
-def lead(client: Statehouse, name: str = "") -> None:
+def transfer_leadership(client: Statehouse, name: str = "") -> None:
     """Gives the lead to a member, by default to any other one."""
 
     def leads() -> bool:

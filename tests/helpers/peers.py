@@ -172,7 +172,7 @@ def raw_link(
     return connection, decode_reply(replies[0]) if replies else None
 
 
-def is_ended(connection: socket.socket) -> bool:
+def is_closed(connection: socket.socket) -> bool:
     """Whether the other side has closed the (non-blocking) connection."""
     try:
         return connection.recv(65536) == b""

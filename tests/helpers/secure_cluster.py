@@ -31,7 +31,7 @@ class SecureCluster:
         self.nodes = [self._places.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
         now = datetime.now(UTC)
-        self.authority = Authority.create(folder / "secure", hosts, 1, now, 90)
+        self.ca = Authority.create(folder / "secure", hosts, 1, now, 90)
 
     def __enter__(self):
         for node in self.nodes:
@@ -53,7 +53,7 @@ class SecureCluster:
     def join(self):
         """Starts and adds a further node; returns it."""
         node = self._places.node(len(self.nodes) + 1)
-        self.authority.make_node(node.name, ["127.0.0.1"])
+        self.ca.make_node(node.name, ["127.0.0.1"])
         self.start(node, "--join")
         with self.client() as admin:
             eventually(lambda: "now=joining" in node.log.read_text())
@@ -86,15 +86,15 @@ class SecureCluster:
     def call(self, *about, **fields):
         """As `ask`, but asks again while the node cannot tell who it is, as the SDK does."""
         for _ in range(20):
-            answer = self.ask(*about, **fields)
+            answer = self.call_once(*about, **fields)
             if not isinstance(answer, grpc.RpcError) or "may not know yet" not in answer.details():
                 break
         return answer
 
-    def ask(self, node, service, name, *headers, user="admin", **fields):
+    def call_once(self, node, service, name, *headers, user="admin", **fields):
         """A call without the SDK: the response, or the error; it has the user's certificate."""
         method = methods(service)[name]
-        texts = [self.facts(user).get(name) for name in ("ca", "key", "certificate")]
+        texts = [self.credentials(user).get(name) for name in ("ca", "key", "certificate")]
         credentials = grpc.ssl_channel_credentials(*[text and text.encode() for text in texts])
         with grpc.secure_channel(node.client_address, credentials) as channel:
             start = channel.unary_stream if method.server_streaming else channel.unary_unary
@@ -105,11 +105,11 @@ class SecureCluster:
             except grpc.RpcError as error:
                 return error
 
-    def facts(self, user="admin"):
+    def credentials(self, user="admin"):
         """What the credentials of a user have."""
         return tomllib.loads((self.folder / f"secure/{user}.toml").read_text())
 
-    def admit(self, name, *grants, roles=()):
+    def create_user(self, name, *grants, roles=()):
         """Makes a user with these rights, and credentials with a token."""
         with self.client() as admin:
             if grants:

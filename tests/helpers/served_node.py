@@ -27,7 +27,7 @@ from statehouse_server.node.node import Node
 from statehouse_server.rpc.server import RpcServer
 from statehouse_server.rpc.wire.status_codes import DETAILS_KEY
 
-from tests.helpers.lone_consensus import LoneConsensus
+from tests.helpers.fake_consensus import FakeConsensus
 
 SERVICES = {
     "v1": V1_SERVICE,
@@ -49,7 +49,7 @@ def run(scenario, *arguments):
     asyncio.run(bounded())
 
 
-class Refusal(Exception):
+class CallError(Exception):
     """A call that failed: its code, its text, and its details or None."""
 
     def __init__(self, error):
@@ -91,7 +91,7 @@ class ServedNode:
             reply = await self.channel.unary_unary(method.path)(payload, timeout=timeout)
             return method.response.FromString(reply)
         except grpc.aio.AioRpcError as error:
-            raise Refusal(error) from None
+            raise CallError(error) from None
 
     def stream(self, service, name, /, **fields):
         """A streamed call to read from."""
@@ -103,11 +103,11 @@ class ServedNode:
         )
         return start(method.request(**fields))
 
-    async def refused(self, service, name, /, **fields):
+    async def expect_error(self, service, name, /, **fields):
         """The refusal of a call that must fail."""
         try:
             answer = await self.call(service, name, **fields)
-        except Refusal as refusal:
+        except CallError as refusal:
             return refusal
         raise AssertionError(f"{name} was answered with {answer}")
 
@@ -189,8 +189,8 @@ async def serving(directory, now_us=_now_us):
         level=FEATURE_LEVEL,
     )
     faults = []
-    node = Node(settings, files.store, consensus=LoneConsensus, on_fatal=faults.append)
-    served = ServedNode(node, server, LoneConsensus.last, port)
+    node = Node(settings, files.store, consensus=FakeConsensus, on_fatal=faults.append)
+    served = ServedNode(node, server, FakeConsensus.last, port)
     served.files = files
     await server.start(node, "1.2.3", "abc", now_us=now_us)
     node.start()
@@ -205,7 +205,7 @@ async def serving(directory, now_us=_now_us):
     assert not faults
 
 
-async def end_of(stream):
+async def drain(stream):
     """The error that ends a streamed call, after whatever it still tells."""
     while True:
         await stream.read()

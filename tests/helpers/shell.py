@@ -37,7 +37,7 @@ class Shell:
         written = [file.buffer.getvalue().decode() for file in (out, err)]
         return subprocess.CompletedProcess(arguments, code, *written)
 
-    def done(self, *arguments: str, stdin: str = "") -> str:
+    def output(self, *arguments: str, stdin: str = "") -> str:
         """The standard output of a command that must succeed."""
         return _done(self(*arguments, stdin=stdin))
 

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from tests.chaos.needs import needs
-from tests.helpers.lone_daemon import DAEMON, running
+from tests.helpers.daemon import DAEMON, running
 
 MIB = 1024 * 1024
 

@@ -67,7 +67,7 @@ class SnapshotNode:
         self.fetches: list[Fetch] = []
         self.sent_bytes = 0
         """To all followers, over all connections."""
-        self.damage_at: int | None = None
+        self.corrupt_at: int | None = None
         """The byte of each second frame that arrives as another one."""
         self.disk = SimulatedFiles(ROOT)
         for directory in ("outgoing", "incoming"):
@@ -113,18 +113,18 @@ class SnapshotNode:
             follower.snapshots.offered(self.name, offer)
         return offer is not None
 
-    def carry(self, follower: SnapshotNode, frames_max: int | None = None) -> None:
+    def transfer(self, follower: SnapshotNode, frames_max: int | None = None) -> None:
         """Runs the follower's connection to its end, or breaks it after so many frames."""
         _, download, ended = follower.fetches.pop(0)
         error: Exception | None = None
         try:
-            self._carry(follower.name, download, frames_max)
+            self._transfer(follower.name, download, frames_max)
         except (OSError, WireError) as raised:
             error = raised
         download.close()
         ended(error)
 
-    def _carry(self, name: str, download: Download, frames_max: int | None) -> None:
+    def _transfer(self, name: str, download: Download, frames_max: int | None) -> None:
         (request,) = FrameReader().feed(download.open())
         frames = self.snapshots.respond(name, download.offer.snapshot_id, request)
         for count, frame in enumerate(frames):
@@ -133,13 +133,13 @@ class SnapshotNode:
             self.sent_bytes += len(frame)
             if download.is_done:
                 raise ConnectionError("the follower closed the connection")
-            download.receive(self._damaged(frame) if count % 2 else frame)
+            download.receive(self._corrupted(frame) if count % 2 else frame)
         if not download.is_done:
             raise ConnectionError("the leader closed the connection")
 
-    def _damaged(self, frame: bytes) -> bytes:
-        if self.damage_at is None:
+    def _corrupted(self, frame: bytes) -> bytes:
+        if self.corrupt_at is None:
             return frame
         damaged = bytearray(frame)
-        damaged[self.damage_at] ^= 1
+        damaged[self.corrupt_at] ^= 1
         return bytes(damaged)

@@ -16,7 +16,7 @@ AGENT = "workload"
 
 
 @dataclass
-class Notes:
+class WriterOutcomes:
     """What one writer saw: values that were acknowledged (with commit_ts), refused, or unknown."""
 
     acknowledged: dict[int, int] = field(default_factory=dict)
@@ -31,13 +31,13 @@ class Writers:
     """
 
     def __init__(self, client: Statehouse, count: int, *, pause_s: float = 0.02) -> None:
-        self.notes = {f"writer-{number}": Notes() for number in range(count)}
+        self.outcomes = {f"writer-{number}": WriterOutcomes() for number in range(count)}
         self._client = client
         self._pause_s = pause_s
         self._stop = threading.Event()
         self._threads = [
             threading.Thread(target=self._write, args=(key, notes), name=key, daemon=True)
-            for key, notes in self.notes.items()
+            for key, notes in self.outcomes.items()
         ]
 
     def start(self) -> None:
@@ -53,9 +53,9 @@ class Writers:
 
     @property
     def acknowledged_count(self) -> int:
-        return sum(len(notes.acknowledged) for notes in self.notes.values())
+        return sum(len(notes.acknowledged) for notes in self.outcomes.values())
 
-    def _write(self, key: str, notes: Notes) -> None:
+    def _write(self, key: str, notes: WriterOutcomes) -> None:
         value = 0
         while not self._stop.wait(self._pause_s):
             value += 1
@@ -69,7 +69,7 @@ class Writers:
                 notes.refused.add(value)
 
 
-def check_record(client: Statehouse, notes: dict[str, Notes]) -> None:
+def check_history(client: Statehouse, notes: dict[str, WriterOutcomes]) -> None:
     """Compares the replicated record with what the writers were told; AssertionError says what."""
     events = list(client.replay(AGENT))
     told = Counter(

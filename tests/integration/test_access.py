@@ -31,7 +31,7 @@ from statehouse import (
     TransactionError,
 )
 from tests.helpers import members
-from tests.helpers.agents import refusal
+from tests.helpers.agents import error_message
 from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
@@ -44,7 +44,7 @@ KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 def secure(tmp_path_factory):
     flags = "--stale-without-leader", "3"
     with SecureCluster(tmp_path_factory.mktemp("access"), flags=flags) as cluster:
-        cluster.admit("clerk", Grant.on("default/bill-*", "read", "write"))
+        cluster.create_user("clerk", Grant.on("default/bill-*", "read", "write"))
         with cluster.client() as admin:
             admin.put("bob", "secret", 1, actor="bob", reason="private")
         yield cluster
@@ -64,7 +64,7 @@ def refused(call, *arguments, **more):
 
 def test_an_erasure_names_and_erases_only_what_the_user_may(secure):
     grants = Grant.on("gdpr/own*", "read", "erase"), Grant.on("gdpr/seen", "read")
-    secure.admit("eraser", *grants, Grant.on("gdpr/blind", "erase"))
+    secure.create_user("eraser", *grants, Grant.on("gdpr/blind", "erase"))
     with secure.client() as admin, secure.client("eraser") as eraser:
         admin.put("own", "phone", "555-0199", namespace="gdpr")
         admin.put("blind", "phone", "555-0199", namespace="gdpr")
@@ -145,7 +145,7 @@ def test_who_merges_takes_over_what_was_merged_before_and_nothing_else(secure):
 
 
 def test_nobody_moves_the_cursor_of_another_reader(secure):
-    secure.admit("reader", Grant.on("default/bill-*", "read"))
+    secure.create_user("reader", Grant.on("default/bill-*", "read"))
     with secure.client("clerk") as clerk, secure.client("reader") as reader:
         last = clerk.put("bill-4", "k", 1)
         clerk.subscribe("clerks", "bill-4", start=0).ack(last)
@@ -156,8 +156,8 @@ def test_nobody_moves_the_cursor_of_another_reader(secure):
 
 
 def test_a_limited_user_deletes_its_own_cursors_only(secure):
-    secure.admit("auditor", Grant.on("default/bill-*", "read"))
-    secure.admit("stranger", Grant.on("elsewhere/*", "read"))
+    secure.create_user("auditor", Grant.on("default/bill-*", "read"))
+    secure.create_user("stranger", Grant.on("elsewhere/*", "read"))
     with secure.client("clerk") as clerk, secure.client("auditor") as auditor:
         clerk.put("bill-8", "k", 1)
         clerk.subscribe("mailer", "bill-8")
@@ -177,7 +177,7 @@ def test_nobody_names_the_place_where_rules_are_kept(secure):
             with pytest.raises(InvalidRequestError):
                 admin.put(*names[:2], 1, *names[2:])
     place = {"namespace": "\0access", "agent_id": "\0access", "key": "user/admin"}
-    bearer = ("authorization", f"Bearer {secure.facts()['token']}")
+    bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
     for name in ("Get", "ListKeys", "Replay"):
         fields = {field: place[field] for field in ("namespace", "agent_id")}
         fields |= {"key": place["key"]} if name == "Get" else {}
@@ -199,7 +199,7 @@ def waits_s(client, count):
 def test_a_user_with_a_quota_waits_and_others_do_not(secure):
     with secure.client() as admin:
         admin.set_role("slow", quota=Quota(commits_per_s=2, followers=1))
-        secure.admit("hasty", roles=["writer", "slow"])
+        secure.create_user("hasty", roles=["writer", "slow"])
         with secure.client("hasty") as hasty, secure.client("hasty", timeout=0.4) as impatient:
             # Two at once, and one that overdraws.
             assert sum(waits_s(hasty, 5)) > 0.9
@@ -273,7 +273,7 @@ def test_an_unknown_client_learns_nothing_but_that(secure):
 @pytest.mark.parametrize("name", ["Commit", "Scan"])
 def test_nobody_waits_for_the_request_of_a_stranger(secure, name):
     never = threading.Event()
-    authority = grpc.ssl_channel_credentials(secure.facts()["ca"].encode())
+    authority = grpc.ssl_channel_credentials(secure.credentials()["ca"].encode())
     with grpc.secure_channel(secure.nodes[0].client_address, authority) as channel:
         start = channel.stream_stream(methods(STATE_SERVICE)[name].path)
 
@@ -286,7 +286,7 @@ def test_nobody_waits_for_the_request_of_a_stranger(secure, name):
 
 
 def test_a_v1_client_may_do_no_more_on_any_node(secure):
-    clerk = ("authorization", f"Bearer {secure.facts('clerk')['token']}")
+    clerk = ("authorization", f"Bearer {secure.credentials('clerk')['token']}")
     for node in secure.nodes:
         about = {"namespace": "default", "agent_id": "bill-5", "key": "k"}
         for agent, code in (("bill-5", None), ("bob", grpc.StatusCode.PERMISSION_DENIED)):
@@ -305,7 +305,7 @@ def test_a_v1_client_may_do_no_more_on_any_node(secure):
 def test_secrets_are_nowhere_but_with_their_users(secure):
     with secure.client("clerk") as clerk:
         assert refused(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
-    secrets = [secure.facts(user)["token"].encode() for user in ("admin", "clerk")]
+    secrets = [secure.credentials(user)["token"].encode() for user in ("admin", "clerk")]
     for node in secure.nodes:
         written = [file for file in node.folder.rglob("*") if file.is_file()]
         assert node.log in written
@@ -349,7 +349,7 @@ def test_the_command_line_hands_out_and_takes_back(secure, tmp_path, monkeypatch
 def test_a_token_is_replaced_without_a_gap(secure, monkeypatch):
     # However busy the client is with the old one.
     monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
-    old = secure.admit("deputy", Grant.on("default/deputy", "read", "write"))
+    old = secure.create_user("deputy", Grant.on("default/deputy", "read", "write"))
     with secure.client() as admin, secure.client("deputy") as deputy:
         first = deputy.put("deputy", "k", 1)
         news = deputy.watch("deputy", after=first - 1)
@@ -363,7 +363,7 @@ def test_a_token_is_replaced_without_a_gap(secure, monkeypatch):
 
 
 def test_a_revoked_token_ends_on_open_streams_and_at_every_later_leader(secure):
-    token = secure.admit("guest", Grant.on("default/guest", "read", "write"))
+    token = secure.create_user("guest", Grant.on("default/guest", "read", "write"))
     with secure.client() as admin, secure.client("guest") as guest:
         guest.put("guest", "k", 1)
         news = guest.watch("guest")
@@ -378,7 +378,7 @@ def test_a_revoked_token_ends_on_open_streams_and_at_every_later_leader(secure):
             assert isinstance(refused_write.value.cause, NotAuthenticatedError)
             with pytest.raises(NotAuthenticatedError):
                 guest.get_state("guest", "k", stale=True)
-            members.lead(admin)
+            members.transfer_leadership(admin)
         with pytest.raises(NotAuthenticatedError):
             next(iter(news))
         assert admin.get("guest", "k") == 1
@@ -386,14 +386,14 @@ def test_a_revoked_token_ends_on_open_streams_and_at_every_later_leader(secure):
 
 def test_clients_that_come_back_at_once_after_an_election_are_served(secure):
     with secure.client() as admin:
-        members.lead(admin)
+        members.transfer_leadership(admin)
     assert come_back(secure, 100) < SERVED_S_MAX
 
 
 def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
     node, *others = secure.nodes
-    bearer = ("authorization", f"Bearer {secure.facts()['token']}")
+    bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
 
     def code():
         about = {"consistency": common_pb2.CONSISTENCY_STALE, **KEY}
@@ -411,9 +411,11 @@ def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, mon
         try:
             eventually(lambda: code() is grpc.StatusCode.UNAVAILABLE)
             # It may be new.
-            unknown = secure.ask(node, STATE_SERVICE, "Get", ("authorization", "Bearer new"), **KEY)
+            unknown = secure.call_once(
+                node, STATE_SERVICE, "Get", ("authorization", "Bearer new"), **KEY
+            )
             assert unknown.code() is grpc.StatusCode.UNAVAILABLE
-            stale = partial(refusal, impatient.get_state, "bob", "secret", stale=True)
+            stale = partial(error_message, impatient.get_state, "bob", "secret", stale=True)
             eventually(lambda: "has heard no leader for" in stale())
             # Whoever has to save the cluster gets what there is.
             assert eventually(lambda: admin.cluster_status(url)).name == node.name
@@ -431,7 +433,7 @@ def test_an_old_backup_brings_revoked_tokens_back_and_says_since_when(
     secure, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
-    token_id = secure.admit("leaver", roles=["reader"]).split("_")[1]
+    token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as leaver:
         since = next(one for one in admin.access().users if one.name == "leaver").committed_at
         nodes = ",".join(node.client_address for node in secure.nodes)
@@ -451,15 +453,15 @@ def test_an_old_backup_brings_revoked_tokens_back_and_says_since_when(
 
 
 def test_a_member_just_added_knows_all_tokens(secure):
-    old = secure.admit("agent", Grant.on("default/agent", "read", "write"))
+    old = secure.create_user("agent", Grant.on("default/agent", "read", "write"))
     with secure.client() as admin:
         admin.put("agent", "k", 1)
         admin.revoke_token(old.split("_")[1])
-    secure.admit("agent", roles=["reader"])
+    secure.create_user("agent", roles=["reader"])
     node = secure.join()
     about = {"namespace": "default", "agent_id": "agent", "key": "k"}
     stale = common_pb2.CONSISTENCY_STALE
-    for token, code in ((secure.facts("agent")["token"], None), (old, "UNAUTHENTICATED")):
+    for token, code in ((secure.credentials("agent")["token"], None), (old, "UNAUTHENTICATED")):
         bearer = ("authorization", f"Bearer {token}")
 
         def found(bearer=bearer):

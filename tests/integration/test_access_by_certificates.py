@@ -27,7 +27,7 @@ KEY = {"namespace": "default", "agent_id": "scout", "key": "k"}
 def secure(tmp_path_factory):
     with SecureCluster(tmp_path_factory.mktemp("names"), clients="certificates") as cluster:
         for name in ("ada", "bob", "eve"):
-            cluster.authority.make_user(name)
+            cluster.ca.make_user(name)
         yield cluster
 
 
@@ -67,7 +67,7 @@ def test_a_banned_certificate_ends_on_open_connections(secure):
         admin.set_user("admin", ["admin"])
         admin.set_user("eve", ["writer"])
         eve.put("scout", "stolen", 1)
-        admin.ban(certificates.serial_of(secure.facts("eve")["certificate"].encode()))
+        admin.ban(certificates.serial_of(secure.credentials("eve")["certificate"].encode()))
         with pytest.raises(NotAuthenticatedError, match="banned"):
             eve.get("scout", "stolen")
 
@@ -98,10 +98,10 @@ def test_a_companys_own_names_tell_nodes_from_users(tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "OWNER", "spiffe://corp/")
     names = "--names", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
-        cluster.authority.make_user("ada")
+        cluster.ca.make_user("ada")
         # Of the same authority, but what it says is a name elsewhere only.
         monkeypatch.setattr(certificates, "OWNER", "statehouse://")
-        cluster.authority.make_user("eve")
+        cluster.ca.make_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
             admin.set_user("admin", ["admin"])
             admin.set_user("ada", ["reader"])
@@ -122,13 +122,13 @@ def test_earlier_certificates_of_a_user_end_by_the_one_that_followed_them(secure
     with secure.client() as admin:
         admin.set_user("admin", ["admin"])
         admin.set_user("carl", ["writer"])
-        secure.authority.make_user("carl")
+        secure.ca.make_user("carl")
         shutil.copy(secure.folder / "secure/carl.toml", secure.folder / "secure/thief.toml")
         with secure.client("thief") as thief:
             thief.put("scout", "stolen", 1)
             later = datetime.now(UTC) + timedelta(seconds=1)
             Authority(secure.folder / "secure", later, 90).make_user("carl")
-            now = secure.facts("carl")["certificate"].encode()
+            now = secure.credentials("carl")["certificate"].encode()
             admin.ban_earlier(*certificates.owner_and_begin_of(now))
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 thief.get("scout", "stolen")

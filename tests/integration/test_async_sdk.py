@@ -15,7 +15,7 @@ from statehouse import (
     TooLargeError,
     TransactionError,
 )
-from tests.helpers.workload import AGENT, Notes, check_record
+from tests.helpers.workload import AGENT, WriterOutcomes, check_history
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -163,14 +163,14 @@ class Writers:
     """
 
     def __init__(self, client: AsyncStatehouse, count: int, cancels: float = 0.0) -> None:
-        self.notes = {f"writer-{number}": Notes() for number in range(count)}
+        self.outcomes = {f"writer-{number}": WriterOutcomes() for number in range(count)}
         self.in_doubt = []
         self._client = client
         self._cancels = cancels
         self._draw = random.Random(7)
         self._stopped = False
         self._tasks = [
-            asyncio.create_task(self._write(key, notes)) for key, notes in self.notes.items()
+            asyncio.create_task(self._write(key, notes)) for key, notes in self.outcomes.items()
         ]
 
     async def stop(self) -> None:
@@ -182,9 +182,9 @@ class Writers:
 
     @property
     def acknowledged_count(self) -> int:
-        return sum(len(notes.acknowledged) for notes in self.notes.values())
+        return sum(len(notes.acknowledged) for notes in self.outcomes.values())
 
-    async def _write(self, key: str, notes: Notes) -> None:
+    async def _write(self, key: str, notes: WriterOutcomes) -> None:
         value = 0
         while not self._stopped:
             value += 1
@@ -224,7 +224,7 @@ def test_the_leaders_death_loses_and_doubles_nothing(fresh_cluster: StartCluster
                 cluster.kill(leader)
                 cluster.spawn(leader)
         await writers.stop()
-        refused = {value for notes in writers.notes.values() for value in notes.refused}
+        refused = {value for notes in writers.outcomes.values() for value in notes.refused}
         assert refused == set()
         check(cluster, writers)
 
@@ -255,4 +255,4 @@ def test_cancelled_commits_are_there_once_when_they_are_asked_for(
 def check(cluster: LocalCluster, writers: Writers) -> None:
     cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
     with Statehouse(cluster.endpoints) as client:
-        check_record(client, writers.notes)
+        check_history(client, writers.outcomes)

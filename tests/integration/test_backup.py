@@ -25,7 +25,7 @@ def machines(tmp_path_factory):
 
 
 def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypatch):
-    machines.follow("From one node to three")
+    machines.run_section("From one node to three")
     with machines.client() as client:
         assert client.get_state("scout", "goal").value == "water"
         status = client.cluster_status()
@@ -38,20 +38,20 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
             eventually(lambda address=address: client.cluster_status(address).commit_ts == 1)
 
     machines.kill(machines.pids()[2])
-    machines.settle(3, "n3-again", joins=True)
-    machines.follow("A node is lost")
+    machines.write_config(3, "n3-again", joins=True)
+    machines.run_section("A node is lost")
 
     with machines.client() as client:
         for number in range(20):
             client.put("scout", "step", number)
-        machines.follow("Backups")
+        machines.run_section("Backups")
         after = client.put("scout", "step", "after the backup")
     # It asks the lost nodes, too, until its time is over.
     with machines.client(timeout=5) as old:
         before = eventually(old.cluster_status)
         machines.kill(*machines.pids())
-        machines.settle(1, "restored")
-        machines.follow("All nodes are lost")
+        machines.write_config(1, "restored")
+        machines.run_section("All nodes are lost")
 
         def refusal():
             with pytest.raises(HistoryReplacedError) as refused:
@@ -74,17 +74,17 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
 
         # Two of the old nodes come back: they are a majority, and their cluster lives on beside.
         for number, data in ((2, "n2"), (3, "n3-again")):
-            place = machines.places[number - 1]
+            place = machines.nodes[number - 1]
             machines.run(
                 f"statehoused --name n{number} --listen {place.client_address} --data {data} --join"
                 f" --peer-listen {place.peer_address}"
             )
-        with Statehouse(machines.places[1].client_address, timeout=60) as other:
+        with Statehouse(machines.nodes[1].client_address, timeout=60) as other:
             assert other.get_state("scout", "step").value == "after the backup"
             assert other.cluster_status().cluster_id == before.cluster_id
         # Whichever answers first; and a busy machine may be late.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
-        places = [place.client_address for place in machines.places][::-1]
+        places = [place.client_address for place in machines.nodes][::-1]
         with Statehouse(places, timeout=60) as both:
             with pytest.raises(TransactionAbortedError) as aborted:
                 both.put("scout", "step", "in which?")
@@ -95,11 +95,11 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
 
 def test_what_is_left_of_a_majority_becomes_a_cluster(machines):
     machines.kill(*machines.pids()[-2:])
-    machines.settle(2, "n2")
-    machines.written["/var/lib/statehouse/new"] = "n2-new"
-    machines.follow("A majority is lost")
-    machines.settle(2, "n2-new")
+    machines.write_config(2, "n2")
+    machines.replacements["/var/lib/statehouse/new"] = "n2-new"
+    machines.run_section("A majority is lost")
+    machines.write_config(2, "n2-new")
     machines.run("statehoused --config statehouse.toml")
-    with Statehouse(machines.places[1].client_address, timeout=60) as client:
+    with Statehouse(machines.nodes[1].client_address, timeout=60) as client:
         assert client.get_state("scout", "step").value == "after the backup"
         assert [member.name for member in client.cluster_status().members] == ["n2"]

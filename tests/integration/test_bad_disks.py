@@ -57,7 +57,7 @@ def test_a_leader_that_meets_damage_while_reading_stops_and_another_answers(
         cluster.stop_node(3)
         flip_a_byte(cluster.node(3).data, "state/*/*.sst")
         cluster.restart(3)
-        members.lead(client, "n3")
+        members.transfer_leadership(client, "n3")
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
         eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S)
         said = cluster.node(3).log.read_text()

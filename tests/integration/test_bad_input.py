@@ -39,9 +39,9 @@ from statehouse import (
     TransactionError,
     TransactionExpiredError,
 )
-from tests.helpers.lone_daemon import DAEMON, running
+from tests.helpers.daemon import DAEMON, running
 from tests.helpers.shell import Shell
-from tests.helpers.standstill import Standstill
+from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
 WAIT_S = 30
@@ -58,13 +58,13 @@ def client(cluster):
 @pytest.fixture
 def unharmed(cluster):
     """After the test: no process died, nobody lost the lead, and the cluster takes writes."""
-    with Standstill(cluster.folder, [node.pid() for node in cluster.nodes]) as standstill:
+    with StallDetector(cluster.folder, [node.pid() for node in cluster.nodes]) as standstill:
         pids, lead = eventually(lambda: _facts(cluster), what="all serve one leader")
         yield
         pids_after, lead_after = eventually(lambda: _facts(cluster), what="all serve one leader")
         eventually(cluster.takes_writes, what="writes are taken")
     assert pids_after == pids
-    assert lead_after == lead or standstill.was_long
+    assert lead_after == lead or standstill.stalled
 
 
 def _facts(cluster):

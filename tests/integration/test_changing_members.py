@@ -8,9 +8,9 @@ import pytest
 
 from statehouse import Statehouse
 from tests.helpers import members
-from tests.helpers.agents import refusal
+from tests.helpers.agents import error_message
 from tests.helpers.waiting import eventually
-from tests.helpers.workload import Writers, check_record
+from tests.helpers.workload import Writers, check_history
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
@@ -45,10 +45,10 @@ def test_a_fourth_node_joins_and_the_first_leaves_under_load(fresh_cluster: Star
         finally:
             writers.stop()
         assert members_of(cluster) == {"n2", "n3", "n4"}
-        check_record(client, writers.notes)
+        check_history(client, writers.outcomes)
         assert writers.acknowledged_count > 50
     with Statehouse(cluster.node(1).client_address, timeout=3) as removed:
-        eventually(lambda: "removed" in refusal(removed.get_state, "workload", "writer-0"))
+        eventually(lambda: "removed" in error_message(removed.get_state, "workload", "writer-0"))
 
 
 @pytest.mark.slow
@@ -77,8 +77,10 @@ def test_leadership_is_handed_over_while_clients_write(fresh_cluster: StartClust
         try:
             for _ in range(3):
                 before = client.cluster_status().leader_name
-                members.lead(client, next(name for name in ("n1", "n2", "n3") if name != before))
+                members.transfer_leadership(
+                    client, next(name for name in ("n1", "n2", "n3") if name != before)
+                )
         finally:
             writers.stop()
-        check_record(client, writers.notes)
-        assert [notes.refused for notes in writers.notes.values()] == [set()] * 4
+        check_history(client, writers.outcomes)
+        assert [notes.refused for notes in writers.outcomes.values()] == [set()] * 4

@@ -38,18 +38,18 @@ def test_an_answer_from_the_cluster_comes_at_once(ctl):
 
 def test_what_is_put_can_be_read_at_every_point(ctl, agent_id):
     value = '{"n": [1, {"x": 9007199254740993}]}'
-    first = json.loads(ctl.done("put", agent_id, "k", value, "-o", "json"))
-    ctl.done("put", agent_id, "k", "-", stdin='"second"')
-    ctl.done("delete", agent_id, "k")
+    first = json.loads(ctl.output("put", agent_id, "k", value, "-o", "json"))
+    ctl.output("put", agent_id, "k", "-", stdin='"second"')
+    ctl.output("delete", agent_id, "k")
     assert ctl("get", agent_id, "k").returncode == 1
     for point in (["--at", str(first["commit_ts"])], ["--version", "1"]):
-        document = json.loads(ctl.done("get", agent_id, "k", *point, "-o", "json"))
+        document = json.loads(ctl.output("get", agent_id, "k", *point, "-o", "json"))
         assert document["value"] == json.loads(value)
-    assert json.loads(ctl.done("keys", agent_id, "-o", "json")) == []
+    assert json.loads(ctl.output("keys", agent_id, "-o", "json")) == []
 
 
 def test_a_condition_that_does_not_hold_is_told_in_one_sentence(ctl, agent_id):
-    ctl.done("put", agent_id, "k", "1")
+    ctl.output("put", agent_id, "k", "1")
     refused = ctl("put", agent_id, "k", "2", "--if-absent")
     assert refused.returncode == 1
     assert refused.stderr.startswith("Error: ")
@@ -59,40 +59,40 @@ def test_a_condition_that_does_not_hold_is_told_in_one_sentence(ctl, agent_id):
 
 def test_history_is_told_in_lines_and_in_json(ctl, agent_id):
     for number in range(5):
-        ctl.done("put", agent_id, f"tool/{number}", str(number), "--reason", "because")
-    lines = ctl.done("replay", agent_id).splitlines()
+        ctl.output("put", agent_id, f"tool/{number}", str(number), "--reason", "because")
+    lines = ctl.output("replay", agent_id).splitlines()
     assert len(lines) == 5
     assert "TOOL" in lines[0]
-    events = [json.loads(line) for line in ctl.done("replay", agent_id, "--json").splitlines()]
+    events = [json.loads(line) for line in ctl.output("replay", agent_id, "--json").splitlines()]
     assert [event["operations"][0]["value"] for event in events] == [0, 1, 2, 3, 4]
     assert events[0]["metadata"]["reason"] == "because"
     bounds = [str(events[k]["commit_ts"]) for k in (1, 3)]
-    between = ctl.done("replay", agent_id, "--start-ts", bounds[0], "--end-ts", bounds[1])
+    between = ctl.output("replay", agent_id, "--start-ts", bounds[0], "--end-ts", bounds[1])
     assert between.splitlines() == lines[1:4]
-    assert ctl.done("tail", agent_id, "-n", "2").splitlines() == lines[3:]
-    assert json.loads(ctl.done("inspect", agent_id, "-o", "json"))["event_count"] == 5
+    assert ctl.output("tail", agent_id, "-n", "2").splitlines() == lines[3:]
+    assert json.loads(ctl.output("inspect", agent_id, "-o", "json"))["event_count"] == 5
 
 
 def test_dump_and_load_carry_an_agent_over(ctl, agent_id, tmp_path):
     (tmp_path / "raw").write_bytes(bytes(range(256)))
-    ctl.done("put", agent_id, "raw", "--bytes-file", str(tmp_path / "raw"))
-    ctl.done("put", agent_id, "deep", '{"a": [[{"b": null}], 1e-9]}')
-    ctl.done("dump", agent_id, "-o", str(tmp_path / "dump.json"))
-    ctl.done("load", f"{agent_id}-copy", str(tmp_path / "dump.json"))
-    copied = json.loads(ctl.done("dump", f"{agent_id}-copy"))
+    ctl.output("put", agent_id, "raw", "--bytes-file", str(tmp_path / "raw"))
+    ctl.output("put", agent_id, "deep", '{"a": [[{"b": null}], 1e-9]}')
+    ctl.output("dump", agent_id, "-o", str(tmp_path / "dump.json"))
+    ctl.output("load", f"{agent_id}-copy", str(tmp_path / "dump.json"))
+    copied = json.loads(ctl.output("dump", f"{agent_id}-copy"))
     original = json.loads((tmp_path / "dump.json").read_text())
     assert {k: (r["value"], r.get("value_base64")) for k, r in copied.items()} == {
         k: (r["value"], r.get("value_base64")) for k, r in original.items()
     }
     assert ctl("load", agent_id, str(tmp_path / "dump.json")).returncode == 1
-    again = ctl.done("load", agent_id, str(tmp_path / "dump.json"), "--merge")
+    again = ctl.output("load", agent_id, str(tmp_path / "dump.json"), "--merge")
     assert "wrote 0 keys" in again
 
 
 def test_agents_and_namespaces_are_listed(ctl, agent_id):
-    ctl.done("--namespace", f"space-{agent_id}", "put", agent_id, "k", "1")
-    assert ctl.done("agents", "--namespace", f"space-{agent_id}") == f"{agent_id}\n"
-    assert f"space-{agent_id}" in json.loads(ctl.done("namespaces", "-o", "json"))
+    ctl.output("--namespace", f"space-{agent_id}", "put", agent_id, "k", "1")
+    assert ctl.output("agents", "--namespace", f"space-{agent_id}") == f"{agent_id}\n"
+    assert f"space-{agent_id}" in json.loads(ctl.output("namespaces", "-o", "json"))
 
 
 def test_the_status_shows_three_nodes_and_one_leader(ctl):
@@ -103,7 +103,7 @@ def test_the_status_shows_three_nodes_and_one_leader(ctl):
 
     # A node that is busy for a moment does not answer in time, or another one is elected.
     eventually(lambda: roles() == ["follower", "follower", "leader"])
-    assert len(json.loads(ctl.done("cluster", "members", "-o", "json"))) == 3
+    assert len(json.loads(ctl.output("cluster", "members", "-o", "json"))) == 3
 
 
 def test_nobody_listening_is_one_sentence_and_exit_code_one():
@@ -121,7 +121,7 @@ def test_nobody_listening_is_one_sentence_and_exit_code_one():
 
 def test_a_reader_that_leaves_is_quiet(ctl, agent_id):
     for number in range(3):
-        ctl.done("put", agent_id, f"k{number}", "-", stdin=json.dumps("x" * 200_000))
+        ctl.output("put", agent_id, f"k{number}", "-", stdin=json.dumps("x" * 200_000))
     pipeline = f'"{sys.executable}" -m statehouse.cli replay {agent_id} --json | head -c 10'
     ended = subprocess.run(
         ["bash", "-c", pipeline], env=ctl.environment, capture_output=True, check=False, timeout=60
@@ -133,7 +133,7 @@ def test_a_reader_that_leaves_is_quiet(ctl, agent_id):
 def test_tail_follows_across_the_death_of_the_leader(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)
-    ctl.done("put", agent_id, "k", "0")
+    ctl.output("put", agent_id, "k", "0")
     follower = ctl.start("tail", agent_id, "-f", "-o", "json")
     seen: list[int] = []
 
@@ -166,13 +166,13 @@ def test_tail_follows_across_the_death_of_the_leader(fresh_cluster, agent_id):
 def test_members_are_added_led_and_removed(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)
-    ctl.done("put", agent_id, "k", '"kept"')
+    ctl.output("put", agent_id, "k", '"kept"')
     joined = ctl("cluster", "add", cluster.join(4))
     assert joined.returncode == 0, joined.stderr
     assert joined.stdout == "n4 is a member and votes\n"
 
     def links() -> list[bool]:
-        members = json.loads(ctl.done("cluster", "members", "-o", "json"))
+        members = json.loads(ctl.output("cluster", "members", "-o", "json"))
         return [member["connected"] for member in members]
 
     # A new member and the leader link anew, and the lead is given only to who is linked.
@@ -187,9 +187,9 @@ def test_members_are_added_led_and_removed(fresh_cluster, agent_id):
     stale = Statehouse(url=cluster.node(4).client_address)
     with stale:
         assert stale.get_state(agent_id, "k").value == "kept"
-    remaining = json.loads(ctl.done("cluster", "remove", "n4", "-o", "json"))
+    remaining = json.loads(ctl.output("cluster", "remove", "n4", "-o", "json"))
     assert sorted(member["name"] for member in remaining) == ["n1", "n2", "n3"]
-    assert json.loads(ctl.done("get", agent_id, "k", "-o", "json"))["value"] == "kept"
+    assert json.loads(ctl.output("get", agent_id, "k", "-o", "json"))["value"] == "kept"
     refused = ctl("cluster", "remove", "n9")
     assert refused.returncode == 1
     assert "n9" in refused.stderr

@@ -49,7 +49,7 @@ def story(client, agent_id):
 
 
 def _told(ctl, *arguments):
-    return json.loads(ctl.done(*arguments, "-o", "json"))
+    return json.loads(ctl.output(*arguments, "-o", "json"))
 
 
 # -- What was, why, and what differs
@@ -58,22 +58,22 @@ def _told(ctl, *arguments):
 def test_a_value_is_led_back_to_what_it_was_made_of(ctl, agent_id, story):
     versions = [
         json.loads(line)
-        for line in ctl.done("history", agent_id, "plan", "-o", "json").splitlines()
+        for line in ctl.output("history", agent_id, "plan", "-o", "json").splitlines()
     ]
     assert [one["commit_ts"] for one in versions] == story[:2]
-    newest = ctl.done("history", agent_id, "plan", "--newest-first", "--limit", "1")
+    newest = ctl.output("history", agent_id, "plan", "--newest-first", "--limit", "1")
     assert "ben: south is dry" in newest
     blamed = {key["key"]: key for key in _told(ctl, "blame", agent_id)}
     fields = blamed["plan"]["fields"]
     assert (fields["find"]["commit_ts"], fields["way"]["commit_ts"]) == (story[0], story[1])
     explained = _told(ctl, "explain", agent_id, "step")["commits"]
     assert [commit["commit_ts"] for commit in explained] == [story[2], story[1], story[0]]
-    tree = ctl.done("explain", agent_id, "step")
+    tree = ctl.output("explain", agent_id, "step")
     assert [tree.count(name) for name in ("walker", "ada", "ben")] == [1, 1, 1]
 
 
 def test_a_point_is_a_number_a_time_or_a_label(ctl, agent_id, story):
-    assert ctl.done("label", "set", agent_id, "before", "--at", str(story[0])) == (
+    assert ctl.output("label", "set", agent_id, "before", "--at", str(story[0])) == (
         f"before is commit_ts {story[0]}\n"
     )
     moment = _told(ctl, "get", agent_id, "plan", "--version", "1")["committed_at"]
@@ -87,36 +87,36 @@ def test_a_point_is_a_number_a_time_or_a_label(ctl, agent_id, story):
     assert [field["path"] for field in changed[0]["fields"]] == ["way"]
     assert ctl("diff", agent_id, "before", "--exit-code").returncode == 1
     assert ctl("diff", agent_id, str(story[2]), "--exit-code").returncode == 0
-    ctl.done("label", "delete", agent_id, "before")
+    ctl.output("label", "delete", agent_id, "before")
     assert "has no label 'before'" in ctl("diff", agent_id, "before").stderr
 
 
 def test_a_fork_goes_its_own_way_and_comes_back(ctl, agent_id, story):
     fork = f"{agent_id}-fork"
-    ctl.done("fork", agent_id, fork, "--at", str(story[1]))
+    ctl.output("fork", agent_id, fork, "--at", str(story[1]))
     assert _told(ctl, "keys", fork) == ["plan"]
-    ctl.done("put", fork, "plan", '{"find": "shade"}')
-    ctl.done("put", fork, "list/a", "[1]")
-    ctl.done("put", agent_id, "plan", '{"find": "rest"}')
+    ctl.output("put", fork, "plan", '{"find": "shade"}')
+    ctl.output("put", fork, "list/a", "[1]")
+    ctl.output("put", agent_id, "plan", '{"find": "rest"}')
     assert [one["agent_id"] for one in _told(ctl, "lineage", agent_id)["forks"]] == [fork]
     refused = ctl("merge", fork, agent_id)
     assert (refused.returncode, refused.stdout.splitlines()[0]) == (1, "! plan")
     assert _told(ctl, "get", agent_id, "plan")["value"] == {"find": "rest"}
-    assert "would write 2 keys" in ctl.done(
+    assert "would write 2 keys" in ctl.output(
         "merge", fork, agent_id, "--dry-run", "--choose", "source"
     )
     merged = _told(ctl, "merge", fork, agent_id, "--choose", "plan=source")
     assert sorted(key["key"] for key in merged["written"]) == ["list/a", "plan"]
     assert _told(ctl, "get", agent_id, "plan")["value"] == {"find": "shade"}
-    assert "nothing new" in ctl.done("merge", fork, agent_id)
+    assert "nothing new" in ctl.output("merge", fork, agent_id)
     for agent in (agent_id, fork):
-        assert "state hash" in ctl.done("replay", agent, "--verify")
-        assert "state hash" in ctl.done("replay", agent, "--verify", "--until", str(story[1]))
+        assert "state hash" in ctl.output("replay", agent, "--verify")
+        assert "state hash" in ctl.output("replay", agent, "--verify", "--until", str(story[1]))
 
 
 def test_what_cannot_be_is_one_sentence(ctl, agent_id, story):
-    ctl.done("fork", agent_id, f"{agent_id}-twin")
-    ctl.done("put", f"{agent_id}-other", "k", "1")
+    ctl.output("fork", agent_id, f"{agent_id}-twin")
+    ctl.output("put", f"{agent_id}-other", "k", "1")
     for arguments in (
         ("get", agent_id, "plan", "--at", "1000000000"),
         ("get", agent_id, "plan", "--at", "1999-01-01T00:00:00Z"),
@@ -153,7 +153,7 @@ def test_a_replay_is_stepped_through_by_a_pipe(ctl, agent_id, story):
         "this is the first event",
         "there is no event from 1000000000 on",
     ]
-    of_the_run = ctl.done("replay", agent_id, "--step", "--run", "run-1", stdin="n\nn\n")
+    of_the_run = ctl.output("replay", agent_id, "--step", "--run", "run-1", stdin="n\nn\n")
     assert of_the_run.count("run_id") == 2
 
 
@@ -218,12 +218,12 @@ def test_a_named_watch_loses_nothing_over_its_own_death_and_the_leaders(fresh_cl
 def test_a_history_is_verified_without_its_cluster(ctl, agent_id, story, tmp_path):
     file = tmp_path / "history.jsonl"
     (tmp_path / "raw").write_bytes(bytes(range(256)))
-    ctl.done("put", agent_id, "raw", "--bytes-file", str(tmp_path / "raw"))
-    ctl.done("delete", agent_id, "step", "--reason", "done")
-    ctl.done("label", "set", agent_id, "end")
-    ctl.done("fork", agent_id, f"{agent_id}-fork")
-    ctl.done("dump", f"{agent_id}-fork", "--history", "-o", str(file))
-    assert "7 events" in ctl.done("verify", "--file", str(file))
+    ctl.output("put", agent_id, "raw", "--bytes-file", str(tmp_path / "raw"))
+    ctl.output("delete", agent_id, "step", "--reason", "done")
+    ctl.output("label", "set", agent_id, "end")
+    ctl.output("fork", agent_id, f"{agent_id}-fork")
+    ctl.output("dump", f"{agent_id}-fork", "--history", "-o", str(file))
+    assert "7 events" in ctl.output("verify", "--file", str(file))
     found = list(_forged(file.read_text()))
     assert len(found) > 40
     for what, text in found:
@@ -271,9 +271,9 @@ def test_a_node_whose_record_was_changed_is_named_with_the_event(fresh_cluster, 
     cluster = fresh_cluster()
     ctl = Shell(cluster)
     for number in range(5):
-        ctl.done("put", agent_id, f"k{number}", '"truth"')
-    assert "all 3 nodes hold the same history" in ctl.done("verify")
-    assert "all 3 nodes hold the same history" in ctl.done("verify", "--agent", agent_id)
+        ctl.output("put", agent_id, f"k{number}", '"truth"')
+    assert "all 3 nodes hold the same history" in ctl.output("verify")
+    assert "all 3 nodes hold the same history" in ctl.output("verify", "--agent", agent_id)
     cluster.stop_node(2)
     unchecked = ctl("verify")
     assert (unchecked.returncode, "n2" in unchecked.stderr) == (1, True)

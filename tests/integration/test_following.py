@@ -17,7 +17,7 @@ from statehouse import (
     Statehouse,
 )
 from tests.helpers.agents import put
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -27,10 +27,12 @@ if TYPE_CHECKING:
 
     from tests.conftest import StartCluster
 
-CLIENTS = pytest.mark.parametrize("connect", [Statehouse, OnALoop], ids=["threads", "asyncio"])
+CLIENTS = pytest.mark.parametrize(
+    "connect", [Statehouse, BlockingAdapter], ids=["threads", "asyncio"]
+)
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as made:
         yield made

@@ -14,8 +14,8 @@ from statehouse import (
     Statehouse,
     UnrelatedAgentsError,
 )
-from tests.helpers.agents import held, put
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.agents import put, values_of
+from tests.helpers.blocking_adapter import BlockingAdapter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as made:
         yield made
@@ -50,8 +50,8 @@ class TestForksAndMerges:
         return fork
 
     def test_a_fork_goes_its_own_way_and_its_parent_never_notices(self, client, agent_id, forked):
-        assert held(client, agent_id)["both"] == ["base", "ours"]
-        assert held(client, forked)["ours"] == ["base"]
+        assert values_of(client, agent_id)["both"] == ["base", "ours"]
+        assert values_of(client, forked)["ours"] == ["base"]
         assert [one.version for one in client.history(forked, "both")] == [1, 2]
         assert [one.agent_id for one in client.history(forked, "both")] == [agent_id, forked]
         assert client.lineage(forked).ancestry[0].parent_id == agent_id
@@ -65,7 +65,7 @@ class TestForksAndMerges:
         }
 
     def test_a_conflict_stops_a_merge_and_nothing_is_written(self, client, agent_id, forked):
-        before = held(client, agent_id)
+        before = values_of(client, agent_id)
         with pytest.raises(MergeConflictError) as raised:
             client.merge(forked, agent_id)
         (conflict,) = raised.value.conflicts
@@ -75,10 +75,10 @@ class TestForksAndMerges:
             ["base", "theirs"],
             ["base", "ours"],
         )
-        assert held(client, agent_id) == before
+        assert values_of(client, agent_id) == before
         dry = client.merge(forked, agent_id, dry_run=True)
         assert (dry.conflicts, dry.commit_ts) == (raised.value.conflicts, None)
-        assert held(client, agent_id) == before
+        assert values_of(client, agent_id) == before
 
     @pytest.mark.parametrize(
         ("options", "both"),
@@ -99,7 +99,7 @@ class TestForksAndMerges:
             "new": {"a": 1},
             "both": both,
         }
-        assert held(client, agent_id) == {
+        assert values_of(client, agent_id) == {
             key: value for key, value in expected.items() if value is not None
         }
         (event,) = client.replay(agent_id, told.commit_ts, told.commit_ts)
@@ -117,15 +117,15 @@ class TestForksAndMerges:
             client.merge(forked, agent_id)
         put(client, forked, "theirs", ["later"])
         client.merge(forked, agent_id, choose="source")
-        assert held(client, agent_id)["both"] == ["later"]
-        assert held(client, agent_id)["same"] == ["mine"]
+        assert values_of(client, agent_id)["both"] == ["later"]
+        assert values_of(client, agent_id)["same"] == ["mine"]
 
     def test_a_merge_the_other_way_follows_from_there(self, client, agent_id, forked):
         client.merge(forked, agent_id, choose="source")
         put(client, agent_id, "ours", ["newer"])
         back = client.merge(agent_id, forked)
         assert {one.key for one in back.written} == {"ours"}
-        assert held(client, forked) == held(client, agent_id)
+        assert values_of(client, forked) == values_of(client, agent_id)
         assert not client.diff(agent_id, other=forked)
 
     def test_siblings_meet_where_they_parted(self, client, agent_id, forked):
@@ -135,8 +135,8 @@ class TestForksAndMerges:
         put(client, sibling, "sibling", 1)
         told = client.merge(sibling, forked)
         assert (told.base_agent_id, told.base_ts) == (agent_id, parting)
-        assert held(client, forked)["sibling"] == 1
-        assert held(client, forked)["ours"] == ["base"]
+        assert values_of(client, forked)["sibling"] == 1
+        assert values_of(client, forked)["ours"] == ["base"]
 
     def test_a_writer_meanwhile_makes_it_begin_anew(self, client, agent_id, forked):
         asked: list[object] = []
@@ -150,7 +150,7 @@ class TestForksAndMerges:
 
         client.merge(forked, agent_id, resolve=resolve)
         assert asked == [["base", "ours"], ["moved"]]
-        assert held(client, agent_id)["both"] == ["moved", "merged"]
+        assert values_of(client, agent_id)["both"] == ["moved", "merged"]
 
     def test_what_cannot_be_is_refused(self, client, agent_id, forked):
         with pytest.raises(AgentExistsError):

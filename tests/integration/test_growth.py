@@ -13,7 +13,7 @@ from statehouse_cluster.settings import Bounds
 from scripts.growth import beside, bounds, clusters, costs, starting
 from scripts.growth.costs import Costs
 from scripts.growth.growing import founded
-from tests.helpers.standstill import Standstill, measured
+from tests.helpers.stalls import StallDetector, measured
 
 EVENTS = 40_000
 SMALL = 4_000
@@ -88,7 +88,7 @@ def test_a_node_starts_soon_and_is_small(grown):
 @pytest.mark.alone
 def test_new_members_catch_up_by_snapshot_and_a_replay_leaves_room_for_commits(grown):
     with clusters.running(grown):
-        with Standstill(grown.folder) as joining:
+        with StallDetector(grown.folder) as joining:
             joins = [clusters.join(grown, number) for number in (2, 3)]
         told, replaying = measured(
             grown.folder,
@@ -96,7 +96,7 @@ def test_new_members_catch_up_by_snapshot_and_a_replay_leaves_room_for_commits(g
             CalledProcessError,
         )
     for join in joins:
-        assert join.megabytes_a_second > JOIN_MEGABYTES_A_SECOND_MIN or joining.was_long
-        assert (join.silence_s < bounds.ELECTION_S and join.terms == 0) or joining.was_long
+        assert join.megabytes_a_second > JOIN_MEGABYTES_A_SECOND_MIN or joining.stalled
+        assert (join.silence_s < bounds.ELECTION_S and join.terms == 0) or joining.stalled
     assert told.events > 1000, "the replay did not get on"
-    assert bounds.share_lost(told) < SLOWED_MAX or replaying.was_long
+    assert bounds.share_lost(told) < SLOWED_MAX or replaying.stalled

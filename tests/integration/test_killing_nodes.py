@@ -12,9 +12,9 @@ import pytest
 
 from statehouse import Statehouse
 from tests.helpers.seeds import seeds_of
-from tests.helpers.standstill import Standstill
+from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
-from tests.helpers.workload import AGENT, Writers, check_record
+from tests.helpers.workload import AGENT, Writers, check_history
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
@@ -68,7 +68,7 @@ def test_random_kills_lose_and_double_nothing(fresh_cluster: StartCluster, seed:
         finally:
             writers.stop()
         cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
-        check_record(client, writers.notes)
+        check_history(client, writers.outcomes)
         print(f"{kills} kills, {writers.acknowledged_count} acknowledged writes")
         assert kills >= KILLS_MIN
         assert writers.acknowledged_count >= ACKNOWLEDGED_MIN
@@ -83,7 +83,7 @@ def test_a_waiting_client_commits_soon_after_the_leader_dies(fresh_cluster: Star
     waits_s = []
     with (
         Statehouse(cluster.endpoints, timeout=60) as client,
-        Standstill(cluster.folder) as standstill,
+        StallDetector(cluster.folder) as standstill,
     ):
         for number in range(DEATHS):
             leader = eventually(cluster.leader, what="a leader")
@@ -97,4 +97,4 @@ def test_a_waiting_client_commits_soon_after_the_leader_dies(fresh_cluster: Star
     waits_s.sort()
     print("seconds from death to commit:", [round(wait, 2) for wait in waits_s])
     assert statistics.median(waits_s) <= 2.0
-    assert waits_s[-1] <= 4.0 or standstill.was_long
+    assert waits_s[-1] <= 4.0 or standstill.stalled

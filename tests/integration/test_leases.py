@@ -245,7 +245,7 @@ def test_programs_of_the_v1_protocol_are_told_who_owns_the_agent(tmp_path):
                 await served.call(
                     "v1", "Write", txn_id=txn_id, agent_id="a", key="k", value={"string_value": "v"}
                 )
-                refused = await served.refused("v1", "Commit", txn_id=txn_id)
+                refused = await served.expect_error("v1", "Commit", txn_id=txn_id)
                 assert "'owner'" in refused.text
             assert not (await client.get_state("a", "k")).exists
 

@@ -49,7 +49,7 @@ def test_merge_rejects_managed_keys_only(client, agent_id, options):
 def test_load_rejects_managed_keys(cluster, client, agent_id):
     shell = Shell(cluster)
     client.put(agent_id, KEY, {})
-    result = shell("load", f"{agent_id}-copy", "-", stdin=shell.done("dump", agent_id))
+    result = shell("load", f"{agent_id}-copy", "-", stdin=shell.output("dump", agent_id))
     assert result.returncode != 0
     assert "part of a LangGraph thread" in result.stderr
     assert client.list_keys(f"{agent_id}-copy") == []

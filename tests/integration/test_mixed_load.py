@@ -7,7 +7,7 @@ import pytest
 from scripts.bench.failures import BenchFailed
 from scripts.bench.mixed import fill, together
 from scripts.bench.mixed_client import Load
-from tests.helpers.standstill import measured
+from tests.helpers.stalls import measured
 
 
 @pytest.mark.slow
@@ -21,7 +21,7 @@ def test_readers_writers_and_followers_leave_each_other_a_share_and_see_no_error
     )
     # Five clients and three nodes share the processors: this finds calls that starve.
     assert gets.median_ms < 200
-    assert gets.worst_ms < 3000 or standstill.was_long
+    assert gets.worst_ms < 3000 or standstill.stalled
     assert commits.per_second > 5
     # Blame may take longer than the window, but it ends without an error.
     assert min(lists.calls, messages.calls) > 0

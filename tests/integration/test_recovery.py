@@ -13,7 +13,7 @@ from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse import HistoryReplacedError, Statehouse
 from tests.helpers import members
-from tests.helpers.lone_daemon import DAEMON, running
+from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
 COMMITS = 40

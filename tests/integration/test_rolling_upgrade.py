@@ -13,11 +13,11 @@ from statehouse.testing.processes import Process
 from statehouse_proto.services import STATE_SERVICE, methods
 
 from statehouse import Statehouse
-from tests.helpers import later_release, markdown, members
-from tests.helpers.later_release import LEVEL, TWICE
+from tests.helpers import future_release, markdown, members
+from tests.helpers.future_release import LEVEL, TWICE
 from tests.helpers.machines import section
 from tests.helpers.waiting import eventually
-from tests.helpers.workload import AGENT, Writers, check_record
+from tests.helpers.workload import AGENT, Writers, check_history
 
 if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
@@ -30,7 +30,7 @@ start_process = Process.start
 def start_later(command: list[str], log: Path) -> Process:
     """Starts a node with the program of the later release."""
     options = command[command.index("-m") + 2 :]
-    return start_process([command[0], "-m", later_release.__name__, *options], log)
+    return start_process([command[0], "-m", future_release.__name__, *options], log)
 
 
 @pytest.fixture
@@ -70,11 +70,11 @@ def test_clients_go_on_while_a_cluster_is_upgraded(fresh_cluster: StartCluster, 
         writers = Writers(client, 4)
         writers.start()
         upgrade(cluster, 1)
-        members.lead(client, "n1")
+        members.transfer_leadership(client, "n1")
         cluster.restart(1)  # back again: nothing was written that the release before cannot read
         for number in (1, 2):
             upgrade(cluster, number)
-        members.lead(client, "n2")
+        members.transfer_leadership(client, "n2")
         wanted = f"the cluster has {LEVEL - 1}; nothing was written: run a newer release on n3"
         eventually(lambda: write_twice(cluster, 1).endswith(wanted), what="n3 named as behind")
         last_before = client.cluster_status().commit_ts
@@ -86,8 +86,8 @@ def test_clients_go_on_while_a_cluster_is_upgraded(fresh_cluster: StartCluster, 
         assert client.get("a", "k", namespace="new") == b"abab"
 
         writers.stop()
-        assert all(len(notes.acknowledged) > 20 for notes in writers.notes.values())
-        check_record(client, writers.notes)
+        assert all(len(notes.acknowledged) > 20 for notes in writers.outcomes.values())
+        check_history(client, writers.outcomes)
         events = list(client.replay(AGENT))
         whole = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
         late = {e.commit_ts for e in events if e.commit_ts > first_after}
@@ -114,7 +114,7 @@ from pathlib import Path
 from statehouse.testing import LocalCluster, processes
 
 if Path("upgraded").exists():
-    processes.DAEMON = (sys.executable, "-m", "{later_release.__name__}")
+    processes.DAEMON = (sys.executable, "-m", "{future_release.__name__}")
 cluster = LocalCluster("cluster-0")
 (cluster.spawn if sys.argv[1] == "start" else cluster.stop_node)(1)
 """

@@ -25,7 +25,7 @@ from statehouse import (
     TransactionError,
     UnavailableError,
 )
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tests.conftest import StartCluster
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as made:
         yield made

@@ -18,10 +18,10 @@ from statehouse import (
     Transaction,
     TransactionError,
 )
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.blocking_adapter import BlockingAdapter
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request, cluster):
     with request.param(url=cluster.endpoints) as client:
         yield client

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from statehouse import ConflictError, Statehouse, TooLargeError, TransactionError
 from tests.helpers.waiting import eventually
-from tests.helpers.workload import Writers, check_record
+from tests.helpers.workload import Writers, check_history
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -138,7 +138,7 @@ def test_the_leaders_death_in_mid_stream_loses_and_doubles_nothing(
         finally:
             writers.stop()
         cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
-        check_record(client, writers.notes)
+        check_history(client, writers.outcomes)
 
 
 def test_a_leader_that_is_asked_to_stop_fails_nobody_though_streams_are_open(
@@ -156,6 +156,6 @@ def test_a_leader_that_is_asked_to_stop_fails_nobody_though_streams_are_open(
             eventually(lambda: writers.acknowledged_count > before + 50, what="more commits")
         finally:
             writers.stop()
-        refused = {value for notes in writers.notes.values() for value in notes.refused}
+        refused = {value for notes in writers.outcomes.values() for value in notes.refused}
         assert refused == set()
-        check_record(client, writers.notes)
+        check_history(client, writers.outcomes)

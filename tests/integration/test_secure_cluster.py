@@ -23,10 +23,10 @@ from statehouse_proto.services import V1_SERVICE, methods
 from statehouse import AsyncStatehouse, Statehouse
 from statehouse import _x509 as certificates
 from tests.helpers import members
-from tests.helpers.agents import refusal
+from tests.helpers.agents import error_message
 from tests.helpers.certificates import Authority
 from tests.helpers.machines import Machines
-from tests.helpers.standstill import Standstill
+from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
 PAGE = "Who may connect"
@@ -40,7 +40,7 @@ def machines(tmp_path_factory):
     made.environment["TMPDIR"] = str(tmp_path_factory.mktemp("logs"))
     for number in (1, 2, 3):
         made.written[f"10.0.0.{number}"] = "127.0.0.1"
-    made.follow(PAGE, slice(0, 1))
+    made.run_section(PAGE, slice(0, 1))
     # As the page exports it, for one command there.
     made.environment["STATEHOUSE_CREDENTIALS"] = "secure/admin.toml"
     made.run("statehousectl secure user ada")
@@ -52,7 +52,7 @@ def machines(tmp_path_factory):
 
 
 def client(machines, user="ada", kind=Statehouse):
-    url = [place.client_address for place in machines.places[:3]]
+    url = [place.client_address for place in machines.nodes[:3]]
     return kind(url, timeout=60, credentials=machines.folder / f"secure/{user}.toml")
 
 
@@ -61,7 +61,7 @@ class Writing:
 
     def __init__(self, machines):
         self.machines = machines
-        self.written = {"admin": [], "ada": []}
+        self.replacements = {"admin": [], "ada": []}
         self._over = threading.Event()
         self._threads = [
             threading.Thread(target=self._write),
@@ -81,36 +81,36 @@ class Writing:
     def _write(self):
         with client(self.machines, "admin") as writer:
             while not self._over.is_set():
-                self.written["admin"].append(writer.put("scout", "step", 1))
+                self.replacements["admin"].append(writer.put("scout", "step", 1))
 
     async def _write_async(self):
         async with client(self.machines, kind=AsyncStatehouse) as writer:
             while not self._over.is_set():
-                self.written["ada"].append(await writer.put("scout", "leap", 1))
+                self.replacements["ada"].append(await writer.put("scout", "leap", 1))
 
     def go_on(self):
         """Returns when both have written more."""
-        goals = {name: len(written) + 10 for name, written in self.written.items()}
+        goals = {name: len(written) + 10 for name, written in self.replacements.items()}
         eventually(
-            lambda: all(len(self.written[name]) > goals[name] for name in goals),
+            lambda: all(len(self.replacements[name]) > goals[name] for name in goals),
             what="more writes of both",
         )
 
 
 def test_nodes_users_and_their_authority_are_renewed_while_clients_write(machines):
-    machines.follow(PAGE, slice(1, 2))
+    machines.run_section(PAGE, slice(1, 2))
     with Writing(machines) as writing, client(machines) as admin:
         writing.go_on()
         before = admin.cluster_status()
         # Nodes and clients of this test read the very files that the commands renew.
-        machines.follow(PAGE, slice(2, 4))
+        machines.run_section(PAGE, slice(2, 4))
         for name in ("n1", "n2", "n3"):
             # Whoever connects now must have a certificate of the new authority.
             eventually(
                 lambda: all(member.connected for member in admin.cluster_status().members),
                 what="all nodes are connected anew",
             )
-            members.lead(admin, name)
+            members.transfer_leadership(admin, name)
             writing.go_on()
         assert admin.cluster_status().certificate_issuer != before.certificate_issuer
     with client(machines) as reader:
@@ -129,22 +129,22 @@ def test_a_new_member_fetches_the_state_encrypted_and_is_a_stranger_once_it_is_r
     machines.run(f"statehoused {machines.node(4, joins=True)}")
     with client(machines) as admin:
         admin.put("member", "goal", "water")
-        members.add(admin, machines.places[3].peer_address)
+        members.add(admin, machines.nodes[3].peer_address)
         assert admin.get_state("member", "goal").value == "water"
-        status = eventually(partial(admin.cluster_status, machines.places[3].client_address))
+        status = eventually(partial(admin.cluster_status, machines.nodes[3].client_address))
         assert status.name == "n4"
         members.remove(admin, "n4")
     hello = Hello("raft", "n4", status.node_uuid, status.cluster_id, "", "")
     proof = NodeCertificates(machines.folder / "secure/n4", "n4", [], print, print)
-    stream, reply = open_stream(machines.places[0].peer_address, hello, 30, proof)
+    stream, reply = open_stream(machines.nodes[0].peer_address, hello, 30, proof)
     stream.close()
     assert (reply.code, reply.ok) == ("removed", False)
 
 
 def test_nobody_gets_in_without_credentials_of_this_cluster(machines, tmp_path, monkeypatch):
-    address = machines.places[0].client_address
+    address = machines.nodes[0].client_address
     with Statehouse(address, timeout=2) as plain:
-        eventually(lambda: "does it want credentials" in refusal(plain.get, "scout", "goal"))
+        eventually(lambda: "does it want credentials" in error_message(plain.get, "scout", "goal"))
     cluster = authority(machines, tmp_path)
     foreign = Authority(tmp_path).make("user/ada", hosts=())
     # As a company's authority makes them for other purposes.
@@ -157,7 +157,7 @@ def test_nobody_gets_in_without_credentials_of_this_cluster(machines, tmp_path, 
         file.write_text("\n".join([f'url = "{address}"', *lines]))
         with Statehouse(timeout=2, credentials=file) as stranger:
             get = stranger.get
-            eventually(lambda get=get, told=reason: told in refusal(get, "scout", "goal"))
+            eventually(lambda get=get, told=reason: told in error_message(get, "scout", "goal"))
 
 
 CALLERS = {
@@ -183,7 +183,7 @@ def authority(machines, folder):
 
 def greeting(machines, context, stack):
     """What the first node says to a client that connects so; the connection ends with the stack."""
-    host, _, port = machines.places[0].client_address.rpartition(":")
+    host, _, port = machines.nodes[0].client_address.rpartition(":")
     context.set_alpn_protocols(["h2"])
     try:
         connected = stack.enter_context(socket.create_connection((host, int(port)), 30))
@@ -204,11 +204,11 @@ def test_the_port_of_clients_greets_users_only(machines, tmp_path, caller):
 @contextmanager
 def undeposed(machines, admin):
     """The leader leads on, whatever happens meanwhile; unless a node stood still."""
-    with Standstill(machines.folder, machines.pids()) as standstill:
+    with StallDetector(machines.folder, machines.pids()) as standstill:
         term = admin.cluster_status().term
         yield
         after = admin.cluster_status().term
-    assert after == term or standstill.was_long
+    assert after == term or standstill.stalled
 
 
 def test_all_clients_may_return_at_once(machines, tmp_path):
@@ -265,7 +265,7 @@ def test_strangers_who_shake_hands_all_the_time_depose_no_leader(machines, tmp_p
         ThreadPoolExecutor(3) as pool,
         undeposed(machines, admin),
     ):
-        for place in machines.places[:3]:
+        for place in machines.nodes[:3]:
             pool.submit(knock, place.peer_address)
         try:
             eventually(lambda: len(count) > 300 and admin.put("scout", "calm", 1))
@@ -287,7 +287,7 @@ def test_no_key_is_in_a_log_or_a_list_of_processes(machines):
 def test_a_node_says_what_is_wrong_with_its_folder(machines):
     wrong = machines.folder / "wrong"
     shutil.copytree(machines.folder / "secure/n1", wrong)
-    place = machines.places[1]
+    place = machines.nodes[1]
     flags = f"--name n2 --listen {place.client_address} --data wrong-data --secure wrong"
     machines.run(f"! command statehoused {flags} 2>said; grep -q 'this node is n2: copy' said")
     (wrong / "node.key").chmod(0o644)

@@ -21,8 +21,8 @@ from statehouse import (
     replay_state,
     state_hash,
 )
-from tests.helpers.agents import held, put, remove
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.agents import put, remove, values_of
+from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from statehouse.testing import LocalCluster
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as made:
         yield made
@@ -131,7 +131,7 @@ class TestAsOf:
                     ask()
         with pytest.raises(FuturePointError):
             client.as_of(datetime.now(UTC) + timedelta(days=1))
-        assert held(client, agent_id, at=0) == {}
+        assert values_of(client, agent_id, at=0) == {}
 
 
 class TestTheHistoryOfAKey:

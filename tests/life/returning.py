@@ -25,7 +25,7 @@ import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
 
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.standstill import Standstill
+from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -41,12 +41,12 @@ OWN_CONNECTION = (("grpc.use_local_subchannel_pool", 1),)
 def come_back(cluster: SecureCluster, count: int) -> float:
     """Returns how long it took until the leader had served all; it still leads in its term."""
     pids = [node.pid() for node in cluster.nodes]
-    with cluster.client() as admin, Standstill(cluster.folder, pids) as standstill:
+    with cluster.client() as admin, StallDetector(cluster.folder, pids) as standstill:
         before = eventually(lambda: _status_of_leader(admin))
-        served_s = asyncio.run(_read_at_once(before.address, cluster.facts(), count))
+        served_s = asyncio.run(_read_at_once(before.address, cluster.credentials(), count))
         after = admin.cluster_status()
     has_stayed = (after.leader_name, after.term) == (before.leader_name, before.term)
-    assert has_stayed or standstill.was_long
+    assert has_stayed or standstill.stalled
     return served_s
 
 

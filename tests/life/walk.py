@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from statehouse import Statehouse
 from tests.helpers.waiting import eventually
-from tests.helpers.workload import Writers, check_record
+from tests.helpers.workload import Writers, check_history
 from tests.life import steps
 from tests.life.site import Site
 
@@ -60,7 +60,7 @@ def live(folder: Path, walk: Iterator[Step], draw: Random) -> list[str]:
                 raise
             finally:
                 writers.stop()
-            check_record(client, writers.notes)
+            check_history(client, writers.outcomes)
     finally:
         site.close()
     return done

@@ -10,7 +10,7 @@ from statehouse.models import merge_steps
 from statehouse_server.core.model import Submission
 
 from statehouse import AsyncStatehouse, TrimmedError, UnrelatedAgentsError
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
 from tests.oracle.merge_model import DELETED, Agent, is_conflict, merge
@@ -170,7 +170,7 @@ def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
         counts.append(await compare(tmp_path / str(seed), seed))
 
     for seed in range(HISTORIES):
-        with named(f"seed {seed}"):
+        with failure_context(f"seed {seed}"):
             run(scenario, seed)
     merges, conflicts = map(sum, zip(*counts, strict=True))
     assert merges > 60

@@ -33,7 +33,7 @@ from statehouse_server.core.system_records import (
 from statehouse_server.storage.mvcc import records
 
 from tests.helpers.chain import check_chain
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.oracle import model_history
 from tests.oracle.memory_store import MemoryStore
@@ -339,7 +339,7 @@ def _blamed(row):
 
 def test_any_log_on_dictionaries():
     for seed in range(40):
-        with named(f"seed {seed}"):
+        with failure_context(f"seed {seed}"):
             store = MemoryStore()
             rows = compare_log(seed, store)
             assert store.rows.tables == rows
@@ -348,7 +348,7 @@ def test_any_log_on_dictionaries():
 def test_any_log_on_rocksdb():
     for seed in range(100, 110):
         with ExitStack() as stack:
-            stack.enter_context(named(f"seed {seed}"))
+            stack.enter_context(failure_context(f"seed {seed}"))
             home = stack.enter_context(tempfile.TemporaryDirectory(dir=MEMORY))
             store = stack.enter_context(closing(OnRocksDB(Path(home))))
             rows = compare_log(seed, store)

@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     made = Cluster(tmp_path, 3)
-    made.calm()
+    made.stabilize_leader()
     yield made
     made.close()
 
 
 def test_what_is_said_is_heard_by_all_in_one_order(cluster: Cluster) -> None:
     for number in range(20):
-        assert cluster.say(f"w{number}") == number + 1
+        assert cluster.commit(f"w{number}") == number + 1
     expected = [f"w{number}" for number in range(20)]
     for node in cluster.nodes.values():
         eventually(lambda node=node: node.machine.words == expected, what=f"{node.name} has all")
@@ -50,17 +50,17 @@ def test_what_is_said_is_heard_by_all_in_one_order(cluster: Cluster) -> None:
 
 def test_one_node_alone_is_a_cluster(tmp_path: Path) -> None:
     alone = Cluster(tmp_path, 1)
-    assert alone.say("word") == 1
+    assert alone.commit("word") == 1
     assert alone.leader().barrier() >= 1
     alone.kill("n1")
     alone.start("n1")
-    assert alone.say("more") == 2
+    assert alone.commit("more") == 2
     alone.close()
 
 
 def test_an_idle_node_rests_from_heartbeat_to_heartbeat(tmp_path: Path) -> None:
     alone = Cluster(tmp_path, 1)
-    alone.say("word")
+    alone.commit("word")
     engine = alone.leader().consensus._require_parts().engine
     step, rounds = engine.step, []
     engine.step = lambda timeout_s: (rounds.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts
@@ -73,7 +73,7 @@ def test_a_follower_refuses_commands_and_reads(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     with pytest.raises(NotLeaderError):
-        follower.say("no")
+        follower.commit("no")
     with pytest.raises(NotLeaderError):
         follower.barrier()
     known = follower.consensus.status().leader
@@ -131,25 +131,25 @@ def _be_patient(cluster: Cluster) -> None:
     timing = replace(QUICK, election_min_s=30, election_max_s=40, leader_fallback_s=60)
     for node in cluster.nodes.values():
         node.consensus.call(lambda engine: setattr(engine, "_timing", timing))
-    cluster.say("patience")
+    cluster.commit("patience")
     eventually(
         lambda: all(node.machine.words for node in cluster.nodes.values()), what="all have heard"
     )
 
 
 def test_the_others_go_on_when_the_leader_is_gone(cluster: Cluster) -> None:
-    cluster.say("before")
+    cluster.commit("before")
     cluster.kill(cluster.leader().name)
-    assert cluster.say("after") == 2
+    assert cluster.commit("after") == 2
 
 
 def test_all_may_stop_and_nothing_is_forgotten(cluster: Cluster) -> None:
-    cluster.say("kept")
+    cluster.commit("kept")
     for name in list(cluster.nodes):
         cluster.kill(name)
     for name in ("n1", "n2", "n3"):
         cluster.start(name)
-    assert cluster.say("again") == 2
+    assert cluster.commit("again") == 2
 
 
 def test_leadership_is_handed_over_on_request_and_at_a_stop(cluster: Cluster) -> None:
@@ -179,7 +179,7 @@ def test_the_lead_is_not_given_to_who_cannot_take_it(cluster: Cluster) -> None:
 def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, journal_bytes_retained_max=20_000)
     for number in range(50):
-        cluster.say(f"{number}" + "x" * 100)
+        cluster.commit(f"{number}" + "x" * 100)
     leader = cluster.leader()
     newcomer = cluster.join("n4")
     address = newcomer.peer_address
@@ -196,7 +196,7 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
     )
     assert cluster.nodes[gone].consensus._parts.links._outgoing == {}, "it dials nobody any more"
     cluster.kill(gone)
-    cluster.say("after")
+    cluster.commit("after")
 
     def names() -> set[str]:
         return {status.member.name for status in cluster.leader().consensus.status().members}
@@ -217,7 +217,7 @@ def test_a_removed_node_that_runs_on_makes_nobody_else_leave(cluster: Cluster) -
         if name == "n4":
             gone = next(name for name in ("n1", "n2", "n3") if name != leader.name)
             leader.consensus.remove_member(gone)
-    cluster.say("on")
+    cluster.commit("on")
     left = [node for name, node in cluster.nodes.items() if name != gone]
     eventually(lambda: all(node.machine.words == ["on"] for node in left), what="all have it")
     eventually(lambda: cluster.nodes[gone].consensus.status().role is Role.REMOVED, what="told")
@@ -230,7 +230,7 @@ def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_pa
         eventually(lambda node=newcomer: node.consensus._parts, what="n4 waits")
         leader = cluster.leader()
         leader.consensus.add_member(newcomer.peer_address, lambda step: None)
-        cluster.say(word)
+        cluster.commit(word)
         eventually(
             lambda node=newcomer, word=word: node.machine.words[-1:] == [word],
             what=f"n4 has {word}",
@@ -262,7 +262,7 @@ def test_a_node_that_alone_heard_of_its_admission_can_be_added_again(cluster: Cl
     new = cluster.leader()
     assert "n4" not in {status.member.name for status in new.consensus.status().members}
     new.consensus.add_member(newcomer.peer_address, lambda step: None)
-    cluster.say("on")
+    cluster.commit("on")
     eventually(lambda: newcomer.machine.words == ["on"], what="n4 goes along")
 
 
@@ -283,7 +283,7 @@ def test_a_new_member_and_one_that_never_heard_of_it_are_a_majority(cluster: Clu
     known = {status.member.name for status in cluster.nodes[behind].consensus.status().members}
     assert known == {behind, leader.name}
     # Nobody is left who could tell that n4 is a member.
-    cluster.say("on")
+    cluster.commit("on")
     assert cluster.leader() is newcomer
 
 
@@ -293,11 +293,11 @@ def test_a_follower_that_missed_what_was_cut_gets_a_snapshot_once_it_has_room(
     monkeypatch.setitem(Journal.open.__kwdefaults__, "segment_bytes", 5000)
     monkeypatch.setattr(transfer, "PROBLEM_S", 1.0)
     cluster = Cluster(tmp_path, 3, journal_bytes_retained_max=20_000)
-    cluster.say("first")
+    cluster.commit("first")
     away = next(name for name in cluster.nodes if name != cluster.leader().name)
     cluster.kill(away)
     for number in range(60):
-        cluster.say(f"{number}" + "x" * 1000)
+        cluster.commit(f"{number}" + "x" * 1000)
 
     cluster.bounds["disk_reserve_bytes"] = 2**60
     cluster.start(away)
@@ -317,7 +317,7 @@ def test_a_follower_that_missed_what_was_cut_gets_a_snapshot_once_it_has_room(
 
 def test_a_node_that_lost_its_journal_refuses_to_start(tmp_path: Path) -> None:
     alone = Cluster(tmp_path, 1)
-    alone.say("kept")
+    alone.commit("kept")
     alone.kill("n1")
     for part in ("journal", "state"):
         shutil.rmtree(tmp_path / "n1" / part)

@@ -40,7 +40,7 @@ def fault_of(node: Node) -> BaseException:
 def test_the_level_rises_only_when_the_last_member_knows_it(cluster: Cluster) -> None:
     for name in ("n1", "n2"):
         restart(cluster, name, 4)
-        cluster.say(f"beside-{name}")
+        cluster.commit(f"beside-{name}")
 
     def levels() -> dict[str, int]:
         status = cluster.leader().consensus.status()
@@ -51,12 +51,12 @@ def test_the_level_rises_only_when_the_last_member_knows_it(cluster: Cluster) ->
 
     # Back to the earlier program, and forward again: nothing has been written that it cannot read.
     restart(cluster, "n1", 2)
-    cluster.say("back")
+    cluster.commit("back")
     restart(cluster, "n1", 4)
     restart(cluster, "n3", 3)
     for node in cluster.nodes.values():
         eventually(lambda node=node: node.consensus.status().level == 3, what="all at level 3")
-    cluster.say("raised")
+    cluster.commit("raised")
     assert cluster.leader().machine.levels[-1] == 3
 
 
@@ -89,14 +89,14 @@ def test_a_node_that_went_back_just_then_is_refused_by_the_others(cluster: Clust
     for name in ("n1", "n2"):
         cluster.kill(name)
         cluster.start(name, 3)
-    cluster.say("two-of-three")
+    cluster.commit("two-of-three")
     leader = cluster.leader()
     assert leader.consensus.status().level == 2, "nobody knows what n3 knows"
 
     # As if n3 had ended a moment after it was asked.
     leader.consensus.call(lambda engine: setattr(engine, "level_of", lambda member: 3))
     eventually(lambda: leader.consensus.status().level == 3, what="the level raised")
-    cluster.say("raised")
+    cluster.commit("raised")
     fault = fault_of(cluster.start("n3", 2))
     assert isinstance(fault, OutdatedNodeError)
     assert "run a newer release on n3; its data is as it was" in str(fault)
@@ -112,6 +112,6 @@ def test_removing_the_member_that_is_behind_raises_the_level(cluster: Cluster) -
     for name in ("n1", "n2"):
         cluster.kill(name)
         cluster.start(name, 3)
-    cluster.say("word")
+    cluster.commit("word")
     cluster.leader().consensus.remove_member("n3")
     eventually(lambda: cluster.leader().consensus.status().level == 3, what="the level raised")

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from statehouse_server.node.checkpoint import list_copies, remove_copies
 
-from tests.helpers.served_node import end_of, run, serving
+from tests.helpers.served_node import drain, run, serving
 
 
 def unpacked(messages):
@@ -42,7 +42,7 @@ def test_a_copy_is_whole_and_leaves_out_what_is_known(tmp_path):
             again, rest = unpacked(await node.call("cluster", "CopyState", known=known))
             others = [file for file in again.files if file.fingerprint not in known]
             assert len(rest) == sum(file.size_bytes for file in others) < len(data)
-            refused = await node.refused("cluster", "CopyState", known=[b"short"])
+            refused = await node.expect_error("cluster", "CopyState", known=[b"short"])
             assert refused.reason == "REASON_INVALID_ARGUMENT"
             await no_copies(tmp_path)
 
@@ -59,7 +59,7 @@ def test_a_node_below_its_reserve_gives_a_copy(tmp_path, monkeypatch):
             copy, _ = unpacked(await node.call("cluster", "CopyState"))
             assert copy.commit_ts == 1
             monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
-            assert (await node.refused("cluster", "CopyState")).reason == "REASON_STORAGE_FULL"
+            assert (await node.expect_error("cluster", "CopyState")).reason == "REASON_STORAGE_FULL"
             await no_copies(tmp_path)
 
     run(scenario)
@@ -80,7 +80,7 @@ def test_a_copy_ends_when_its_reader_goes_or_values_are_erased(tmp_path):
                 else:
                     remove_copies(node.node._settings, list_copies(node.node._settings))
                     with pytest.raises(grpc.aio.AioRpcError, match="values were erased"):
-                        await end_of(stream)
+                        await drain(stream)
                 await no_copies(tmp_path)
 
     run(scenario)

@@ -98,7 +98,7 @@ def test_the_phase_follows_what_consensus_tells(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             assert served.node.status().phase is Phase.SERVING
-            served.consensus.tell(role=Role.REMOVED, ready=False)
+            served.consensus.set_status(role=Role.REMOVED, ready=False)
             await asyncio.sleep(0)
             assert served.node.status().phase is Phase.REMOVED
             assert (await refusal(served.node.commit(submission()))).reason is Reason.REMOVED
@@ -113,9 +113,11 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
             leader = served.consensus.status().leader
             with caplog.at_level("INFO", logger="statehouse_server.node"):
                 for term in (2, 3, 3):
-                    served.consensus.tell(role=Role.CANDIDATE, leader=None, term=term, ready=False)
+                    served.consensus.set_status(
+                        role=Role.CANDIDATE, leader=None, term=term, ready=False
+                    )
                     await asyncio.sleep(0)
-                served.consensus.tell(role=Role.LEADER, leader=leader, term=4)
+                served.consensus.set_status(role=Role.LEADER, leader=leader, term=4)
                 await asyncio.sleep(0)
 
     run(scenario)
@@ -135,7 +137,7 @@ def test_a_node_without_a_vote_answers_with_that(tmp_path, told, reason):
         async with serving(tmp_path) as served:
             node = served.node
             node.phase = Phase.STARTING
-            served.consensus.tell(**told)
+            served.consensus.set_status(**told)
             await asyncio.sleep(0)
             assert (await refusal(node.commit(submission()))).reason is reason
             assert (await refusal(node.view(stale=True))).reason is reason
@@ -147,7 +149,7 @@ def test_a_node_without_a_vote_answers_with_that(tmp_path, told, reason):
 def test_a_leader_that_cannot_propose_yet_is_no_leader_to_be_sent_to(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            served.consensus.tell(ready=False)
+            served.consensus.set_status(ready=False)
             assert served.node.leader() is None
             assert served.node.status().leader.name == "n1"
             assert (await refusal(served.node.commit(submission()))).reason is Reason.NO_LEADER
@@ -158,7 +160,7 @@ def test_a_leader_that_cannot_propose_yet_is_no_leader_to_be_sent_to(tmp_path):
 def test_a_refusal_of_consensus_is_definite_and_told_with_a_hint(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            served.consensus.refuse_proposals = 1
+            served.consensus.reject_proposals = 1
             assert (await refusal(served.node.commit(submission()))).reason is Reason.NO_LEADER
             assert (await served.node.commit(submission())).commit_ts == 1
 
@@ -194,7 +196,7 @@ def test_a_leader_that_is_asked_to_lead_answers_that_it_does(tmp_path):
         async with serving(tmp_path) as served:
             leader = await served.node.transfer("n1")
             assert (leader.name, leader.term) == ("n1", served.consensus.status().term)
-            served.consensus.tell(role=Role.FOLLOWER, ready=False, leader=None)
+            served.consensus.set_status(role=Role.FOLLOWER, ready=False, leader=None)
             assert (await refusal(served.node.transfer("n1"))).reason is Reason.NO_LEADER
 
     run(scenario)
@@ -264,7 +266,7 @@ def test_draining_waits_for_what_is_under_way_but_not_for_ever(tmp_path, monkeyp
             drain = asyncio.create_task(served.node.drain())
             await asyncio.sleep(0.05)
             assert not drain.done()
-            served.consensus.let_go()
+            served.consensus.release()
             await drain
             assert (await commit).commit_ts == 1
             await served.node.hand_over(1)
@@ -277,7 +279,7 @@ def test_draining_waits_for_what_is_under_way_but_not_for_ever(tmp_path, monkeyp
             commit = asyncio.create_task(served.node.commit(submission()))
             await asyncio.sleep(0)
             await served.node.drain()
-            served.consensus.let_go()
+            served.consensus.release()
             await commit
 
     run(scenario)
@@ -328,7 +330,7 @@ def test_a_read_at_a_time_waits_for_commits_that_may_still_get_that_time(tmp_pat
                 await asyncio.sleep(0)
             # Only the read of the past goes on.
             assert consensus.barriers == barriers + 1
-            consensus.let_go()
+            consensus.release()
             for view in await asyncio.gather(past, now):
                 view.close()
             await under_way

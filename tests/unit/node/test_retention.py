@@ -13,7 +13,7 @@ from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Rule
 from statehouse_server.node import reclaiming, retention
 
-from tests.helpers.served_node import Refusal, cursor, label, rule, serving
+from tests.helpers.served_node import CallError, cursor, label, rule, serving
 from tests.oracle.writing import Writer, mark, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
@@ -74,7 +74,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
             await reclaimed.wait()
         with store.view() as view:
             assert [event.commit_ts for event in view.events() if event] == [1, 51, 52]
-        error = await served.refused(
+        error = await served.expect_error(
             "state", "Get", namespace="ns", agent_id="a", key="heartbeat", at={"commit_ts": 9}
         )
         assert (error.reason, error.details.earliest) == ("REASON_TRIMMED", 51)
@@ -162,8 +162,8 @@ def test_a_full_disk_takes_what_frees_space(tmp_path):
 async def _free_space_on_a_full_disk(tmp_path):
     async with serving(tmp_path) as served:
         await served.commit(("a", "k", "1"))
-        served.consensus.fill("n1")
-        with pytest.raises(Refusal) as caught:
+        served.consensus.set_full_disks("n1")
+        with pytest.raises(CallError) as caught:
             await served.commit(("a", "k", "2"))
         assert caught.value.reason == "REASON_STORAGE_FULL"
         assert (await served.commit(rule("a", versions=1))).commit_ts == 2
@@ -183,9 +183,9 @@ def test_a_full_disk_accepts_deleting_what_holds_up_retention(tmp_path):
             await served.commit(("a", "k", "1"))
             await served.commit(label("a", "old", 1))
             await served.commit(cursor("reader", 1))
-            served.consensus.fill("n1")
+            served.consensus.set_full_disks("n1")
             for operation in (label("a", "new", 1), cursor("other", 1)):
-                with pytest.raises(Refusal) as caught:
+                with pytest.raises(CallError) as caught:
                     await served.commit(operation)
                 assert caught.value.reason == "REASON_STORAGE_FULL"
             assert (await served.commit(label("a", "old", 0))).commit_ts == 4

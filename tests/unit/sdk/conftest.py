@@ -11,7 +11,7 @@ from statehouse._session.retry import RetryState
 from statehouse._sync.client import Statehouse
 
 from tests.fakes.fake_cluster import FakeCluster
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.blocking_adapter import BlockingAdapter
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def fake():
     running.stop()
 
 
-@pytest.fixture(params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def connect(request):
     """Makes a client, as Statehouse() does: what is told of one client holds for the other."""
     return request.param

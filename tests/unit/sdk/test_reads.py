@@ -228,9 +228,11 @@ def test_verified_reads_refuse_what_was_changed_on_disk(tmp_path):
             assert refused.value.commit_ts == 2
             lagging = {"commit_ts": 9, "chain_hash": bytes(32)}
             names = {"namespace": "default", "agent_id": "a", "key": "goal"}
-            refusal = await node.refused("state", "Get", **names, consistency=1, verified=lagging)
+            refusal = await node.expect_error(
+                "state", "Get", **names, consistency=1, verified=lagging
+            )
             assert refusal.reason == "REASON_NOT_READY"  # Another node may have that commit.
-            refusal = await node.refused("state", "Get", **names, verified=lagging)
+            refusal = await node.expect_error("state", "Get", **names, verified=lagging)
             assert refusal.reason == "REASON_REWRITTEN"
             database = node.files.store._database
             agent = agent_key("default", "a")

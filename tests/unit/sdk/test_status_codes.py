@@ -12,7 +12,7 @@ from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import errors
 from tests.fakes.fake_cluster import Break, FakeCluster, Refuse
-from tests.helpers.on_a_loop import OnALoop
+from tests.helpers.blocking_adapter import BlockingAdapter
 
 REASONS = [number for number in common.Reason.values() if number]
 
@@ -27,7 +27,7 @@ def lone():
     running.stop()
 
 
-@pytest.fixture(scope="module", params=[Statehouse, OnALoop], ids=["threads", "asyncio"])
+@pytest.fixture(scope="module", params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def connect(request):
     return request.param
 

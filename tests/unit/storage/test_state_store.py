@@ -21,7 +21,7 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 
 from tests.helpers.chain import check_chain
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.helpers.waiting import eventually
 from tests.oracle.writing import START_US, Writer, version_is, write
 
@@ -393,7 +393,7 @@ class TestCrashDuringInstall:
             Log(store).commit(write("k", b"1"))
             store.checkpoint(tmp_path / "copy")
         for step in range(1, 200, 2):
-            with named(f"step {step}"):
+            with failure_context(f"step {step}"):
                 place = tmp_path / str(step)
                 shutil.copytree(tmp_path / "copy", place / "copy")
                 if self._finishes(place, monkeypatch, step):

@@ -18,7 +18,7 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
 
 from tests.helpers.chain import check_chain
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.oracle.writing import START_US, Writer, write
 
 pytestmark = pytest.mark.patient
@@ -59,7 +59,7 @@ def test_a_flipped_byte_is_refused_or_harmless(whole, tmp_path, pattern):
         random = Random(f"{pattern} {seed}")
         file = random.choice([file for file in files(whole[0], pattern) if file.stat().st_size])
         place = random.randrange(file.stat().st_size)
-        with named(f"seed {seed}: {file.name}, byte {place}"):
+        with failure_context(f"seed {seed}: {file.name}, byte {place}"):
             flip_and_open(whole, tmp_path, file.name, place, 1 << random.randrange(8))
 
 
@@ -69,7 +69,7 @@ def test_a_flip_where_the_last_record_of_the_manifest_begins_is_too(whole, tmp_p
     content = file.read_bytes()
     place = max(at for at in range(len(content)) if manifest._is_record(content, at))
     for bit in range(56):
-        with named(f"bit {bit}"):
+        with failure_context(f"bit {bit}"):
             flip_and_open(whole, tmp_path, file.name, place + bit // 8, 1 << bit % 8)
 
 

@@ -15,7 +15,7 @@ import pytest
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.journal import Journal
 
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.simulation.files import Crash, SimulatedFiles
 
 pytestmark = pytest.mark.patient
@@ -176,14 +176,14 @@ def test_power_lost_at_an_operation_loses_nothing_that_was_flushed():
         for seed in range(SEEDS_PER_OPERATION):
             files, witness = run_until(operation)
             random = Random(1000 * operation + seed)
-            with named(f"operation {operation}, seed {seed}"):
+            with failure_context(f"operation {operation}, seed {seed}"):
                 files.crash(random)
                 carry_on(files, witness, random)
 
 
 def test_power_lost_again_at_any_operation_of_the_start_after_it():
     for operation in range(1, SCRIPT_OPERATIONS + 1, 4):
-        with named(f"operation {operation}"):
+        with failure_context(f"operation {operation}"):
             lose_power_twice(operation)
 
 
@@ -209,7 +209,7 @@ def test_what_a_killed_process_left_is_durable_once_it_was_shown():
         for seed in range(SEEDS_PER_OPERATION):
             files, witness = run_until(operation)
             files.kill()
-            with named(f"operation {operation}, seed {seed}"):
+            with failure_context(f"operation {operation}, seed {seed}"):
                 journal = open_journal(files)
                 witness.check(journal)
                 witness.adopt(journal)

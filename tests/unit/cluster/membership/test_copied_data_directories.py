@@ -9,7 +9,7 @@ import pytest
 from statehouse_cluster.membership.admission import StaleDataDirectoryError
 from statehouse_cluster.startup import StartupError
 
-from tests.helpers.consensus_cluster import Cluster, Node, Words, free_addresses
+from tests.helpers.consensus_cluster import Cluster, Node, WordList, free_addresses
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     made = Cluster(tmp_path / "nodes", 3)
-    made.calm()
-    made.say("first")
+    made.stabilize_leader()
+    made.commit("first")
     yield made
     made.close()
 
@@ -37,7 +37,9 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
     name = follower(cluster)
     data, copy = cluster.folder / name, tmp_path / "copy"
     state = data / "state" / "words.json"
-    eventually(lambda: state.exists() and Words(state).words == ["first"], what="nothing to write")
+    eventually(
+        lambda: state.exists() and WordList(state).words == ["first"], what="nothing to write"
+    )
     if while_it_runs:
         # As a snapshot of the disk does: all starts are known, later entries are not.
         shutil.copytree(data, copy)
@@ -47,7 +49,7 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
         cluster.start(name)
         cluster.settle()
     for number in range(5):
-        cluster.say(f"acknowledged{number}")
+        cluster.commit(f"acknowledged{number}")
     words = cluster.leader().machine.words
     eventually(lambda: cluster.nodes[name].machine.words == words, what="level")
     cluster.kill(name)
@@ -65,7 +67,7 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
         assert "is an older copy" in str(restored.faults[0])
         assert f"remove {name} from the cluster" in str(restored.faults[0])
         cluster.kill(name)
-    cluster.say("on")
+    cluster.commit("on")
 
 
 def put_back(cluster: Cluster, name: str, copy: Path) -> Node:
@@ -80,7 +82,7 @@ def test_a_copy_of_a_leader_lacks_what_that_had_committed(cluster: Cluster, tmp_
     name, copy = leader.name, tmp_path / "copy"
     shutil.copytree(cluster.folder / name, copy)
     for number in range(5):
-        cluster.say(f"acknowledged{number}")
+        cluster.commit(f"acknowledged{number}")
     others = [node.machine for node in cluster.nodes.values() if node is not leader]
     eventually(lambda: all(machine.words[5:] for machine in others), what="the others are level")
     cluster.kill(name)
@@ -92,7 +94,7 @@ def test_a_copy_of_a_leader_lacks_what_that_had_committed(cluster: Cluster, tmp_
 
 def test_a_copy_from_when_a_node_was_alone_does_not_found_a_second_cluster(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "nodes", 1)
-    cluster.say("first")
+    cluster.commit("first")
     cluster.kill("n1")
     shutil.copytree(cluster.folder / "n1", tmp_path / "copy")
     cluster.start("n1")
@@ -102,12 +104,12 @@ def test_a_copy_from_when_a_node_was_alone_does_not_found_a_second_cluster(tmp_p
         cluster.leader().consensus.add_member(joiner.peer_address, lambda progress: None)
     cluster.settle()
     cluster.kill("n1")
-    cluster.say("on")
+    cluster.commit("on")
     restored = put_back(cluster, "n1", tmp_path / "copy")
     eventually(lambda: restored.faults, what="n1 ends")
     assert isinstance(restored.faults[0], StaleDataDirectoryError)
     cluster.kill("n1")
-    cluster.say("further")
+    cluster.commit("further")
     cluster.close()
 
 
@@ -124,7 +126,7 @@ def test_a_second_process_does_not_displace_the_member_and_both_sides_say_so(
     others = [node for node in cluster.nodes.values() if node.name != name]
     eventually(lambda: words in "".join(second.lines), what="the second process says it")
     eventually(lambda: words in "".join(others[0].lines), what="a member says it")
-    cluster.say("on")
+    cluster.commit("on")
     true_one = cluster.nodes[name]
     eventually(lambda: true_one.machine.words[-1] == "on", what="the member goes on")
     assert not any("lost the connection" in line for line in true_one.lines)
@@ -143,5 +145,5 @@ def test_a_node_recognises_its_callers_once_it_is_a_member(cluster: Cluster) -> 
         return leader.consensus.status().uuid in {disk.uuid for disk in identity.peers}
 
     eventually(remembers_the_leader, what="n4 knows the disk of the leader")
-    cluster.say("on")
+    cluster.commit("on")
     eventually(lambda: joiner.machine.words[-1:] == ["on"], what="n4 is level")

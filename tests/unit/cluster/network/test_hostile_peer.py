@@ -19,7 +19,7 @@ from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.network.wire import encode
 
 from tests.helpers.consensus_cluster import Cluster, Node, free_addresses
-from tests.helpers.hostile import HostileMember, say
+from tests.helpers.hostile import HostileMember, send_after_hello
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     (tmp_path / "elsewhere" / "precious").write_text("precious")
     made = Cluster(tmp_path / "nodes", 3)
     made.settle()
-    made.say("before")
+    made.commit("before")
     yield made
     made.close()
     assert [path.name for path in tmp_path.iterdir() if path.name != "nodes"] == ["elsewhere"]
@@ -92,13 +92,13 @@ def test_no_message_of_a_member_ends_a_node(cluster: Cluster) -> None:
             absurd_messages(status.term), absurd_appends(status.term, status.log_last_index)
         )
         for kind, payload in messages:
-            reply = say(address, hostile.hello(target_name=victim), payload)
+            reply = send_after_hello(address, hostile.hello(target_name=victim), payload)
             assert reply is not None
             assert reply.ok, reply.text
             sent.add(kind)
     assert sent >= {schema.type for schema in wire.SCHEMAS}
     hostile.close()
-    cluster.say("after")
+    cluster.commit("after")
     assert [node.faults for node in cluster.nodes.values()] == [[], []]
     cluster.start(hostile_name)
 
@@ -122,11 +122,11 @@ def test_a_stranger_is_told_who_is_there_and_nothing_else(cluster: Cluster) -> N
     eventually(lambda: cluster.nodes[gone].consensus.status().role is Role.REMOVED, what="removed")
     for address in cluster.peers.values():
         for hello in hellos(probe(address, STRANGER, 5)):
-            reply = say(address, hello, VOTE)
+            reply = send_after_hello(address, hello, VOTE)
             assert reply is None or not reply.ok or hello.purpose == "probe", hello
     for node in cluster.nodes.values():
         assert node.consensus.call(lambda engine: engine.guests()) == frozenset()
-    cluster.say("after")
+    cluster.commit("after")
 
 
 def test_a_node_that_waits_survives_callers_and_can_still_be_added(cluster: Cluster) -> None:
@@ -135,11 +135,11 @@ def test_a_node_that_waits_survives_callers_and_can_still_be_added(cluster: Clus
     address = newcomer.peer_address
     caller = Hello("raft", "caller", "f" * 32, "no cluster", "127.0.0.1:9", "")
     for _, payload in itertools.chain(absurd_messages(1), absurd_appends(1, 0)):
-        reply = say(address, caller, payload)
+        reply = send_after_hello(address, caller, payload)
         assert reply is not None
         assert reply.ok, reply.text
     for hello in hellos(probe(address, STRANGER, 5)):
-        say(address, hello, VOTE)
+        send_after_hello(address, hello, VOTE)
     eventually(
         lambda: not newcomer.consensus.call(lambda engine: engine.guests()), what="they are gone"
     )
@@ -152,7 +152,7 @@ def test_a_node_that_waits_survives_callers_and_can_still_be_added(cluster: Clus
         return False
 
     eventually(add, what="n4 is added")
-    cluster.say("after")
+    cluster.commit("after")
     eventually(lambda: newcomer.machine.words[-1:] == ["after"], what="n4 follows")
 
 
@@ -161,7 +161,7 @@ def test_a_cluster_is_formed_while_strangers_talk(tmp_path: Path) -> None:
     first = Node(tmp_path, "n1", peers)
     eventually(lambda: _is_served(peers["n1"]), what="n1 answers")
     for hello in hellos(probe(peers["n1"], STRANGER, 5)):
-        reply = say(peers["n1"], hello, VOTE)
+        reply = send_after_hello(peers["n1"], hello, VOTE)
         assert reply is None or not reply.ok or hello.purpose == "probe", hello
     second = Node(tmp_path, "n2", peers)
     eventually(lambda: first.leads or second.leads, what="a leader")

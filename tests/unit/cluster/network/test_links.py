@@ -16,7 +16,7 @@ from statehouse_cluster.network.incoming import PENDING_MAX
 from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, Reports
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, encode, frame
 
-from tests.helpers.peers import Peer, is_ended, linked, raw_link, until
+from tests.helpers.peers import Peer, is_closed, linked, raw_link, until
 
 GARBAGE = {
     "an oversized frame": struct.pack("!II", FRAME_BYTES_MAX + 1, 0),
@@ -177,7 +177,7 @@ def test_late_frames_of_a_replaced_connection_are_dropped(peers, sockets):
     with contextlib.suppress(ConnectionError):
         older.send(late[5:] + late)
     newer.send(frame(encode(vote(2))))
-    until(lambda: len(peer.messages) == 2 and is_ended(older), peer)
+    until(lambda: len(peer.messages) == 2 and is_closed(older), peer)
     assert terms(peer) == [1, 2]
     assert peer.closed_by == []
     newer.close()
@@ -194,7 +194,7 @@ def test_frames_that_wait_unread_when_the_replacement_is_taken_are_dropped(peers
     # Both become readable before the next poll, in this order: they share one batch.
     newer.sendall(frame(encode_hello(before.hello())))
     older.sendall(frame(encode(vote(66))))
-    until(lambda: is_ended(older), peer)
+    until(lambda: is_closed(older), peer)
     newer.sendall(frame(encode(vote(5))))
     until(lambda: peer.messages, peer)
     assert terms(peer) == [5]
@@ -209,7 +209,7 @@ def test_garbage_on_a_link_closes_that_connection_only(pair, sockets, kind, monk
     sockets.append(bad)
     monkeypatch.setattr(pickle, "loads", lambda *_: pytest.fail("a pickle was read"))
     bad.send(GARBAGE[kind])
-    until(lambda: is_ended(bad), *pair)
+    until(lambda: is_closed(bad), *pair)
     assert second.closed_by == ["c"]
     assert second.reports
     first.links.send("b", vote(3))
@@ -225,7 +225,7 @@ def test_garbage_instead_of_a_hello_closes_that_connection_only(pair, sockets, k
     sockets.append(bad)
     bad.sendall(GARBAGE[kind])
     bad.setblocking(False)
-    until(lambda: is_ended(bad), *pair)
+    until(lambda: is_closed(bad), *pair)
     first.links.send("b", vote(3))
     until(lambda: terms(second) == [3], *pair)
     assert first.disconnected == second.disconnected == []
@@ -236,7 +236,7 @@ def test_who_does_not_wait_for_the_reply_is_closed(peers, sockets):
     for extra in (frame(encode(vote(1))), b"\0"):
         connection, _ = raw_link(peer, before.hello(), extra=extra)
         sockets.append(connection)
-        until(lambda connection=connection: is_ended(connection), peer)
+        until(lambda connection=connection: is_closed(connection), peer)
     assert peer.messages == []
     assert peer.links._incoming._links.keys() == frozenset()
     before.close()
@@ -349,7 +349,7 @@ def test_idle_strangers_neither_stay_nor_keep_peers_out(peers, sockets):
     until(lambda: len(second.links._incoming._pending) == 0, second)
     for one in sockets:
         one.setblocking(False)
-    until(lambda: all(is_ended(one) for one in sockets), second)
+    until(lambda: all(is_closed(one) for one in sockets), second)
     assert second.links._incoming._links.keys() == {"a"}
 
 

@@ -55,7 +55,7 @@ def arrived(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
     for _ in range(100):
         leader.offer(follower)
         if follower.fetches:
-            leader.carry(follower)
+            leader.transfer(follower)
         if fetched := follower.snapshots.take_fetched():
             return fetched
         leader.wait(transfer.RETRY_S)
@@ -65,7 +65,7 @@ def arrived(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
 
 def test_all_files_arrive_as_they_were(leader, follower):
     assert leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     fetched = follower.snapshots.take_fetched()
     assert fetched.position == Position(42, 3)
     assert stored(follower, fetched.directory) == FILES
@@ -75,7 +75,7 @@ def test_all_files_arrive_as_they_were(leader, follower):
 
 def test_a_fetched_snapshot_survives_every_crash(leader, follower):
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     fetched = follower.snapshots.take_fetched()
     follower.disk.crash(Random(1))
     assert stored(follower, fetched.directory) == FILES
@@ -83,23 +83,23 @@ def test_a_fetched_snapshot_survives_every_crash(leader, follower):
 
 def test_bytes_that_are_damaged_on_the_way_reach_no_file(leader, follower):
     for place in (3, 200, 400, -1):
-        leader.damage_at = place
+        leader.corrupt_at = place
         leader.offer(follower)
-        leader.carry(follower, 3)
+        leader.transfer(follower, 3)
         assert "wrong checksum" in follower.lines[-1] or "over the limit" in follower.lines[-1]
         follower.wait(transfer.RETRY_S)
-        leader.damage_at = None
+        leader.corrupt_at = None
     assert stored(follower, arrived(leader, follower).directory) == FILES
 
 
 @pytest.mark.parametrize("frames_max", [0, 1, 2, 3, 4, 5, 6])
 def test_after_a_break_only_what_is_missing_is_sent(leader, follower, frames_max):
     leader.offer(follower)
-    leader.carry(follower, frames_max)
+    leader.transfer(follower, frames_max)
     assert follower.snapshots.take_fetched() is None
     follower.wait(transfer.RETRY_S)
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     assert stored(follower, follower.snapshots.take_fetched().directory) == FILES
     assert leader.sent_bytes < TOTAL_BYTES + MIB // 2, "something was sent twice"
 
@@ -112,7 +112,7 @@ def test_many_breaks_cost_no_reading_of_what_is_there(leader, follower):
     while follower.snapshots.take_fetched() is None:
         leader.offer(follower)
         if follower.fetches:
-            leader.carry(follower, 2)
+            leader.transfer(follower, 2)
         follower.wait(transfer.RETRY_S)
     assert reads == []
     assert leader.sent_bytes < TOTAL_BYTES + MIB
@@ -122,31 +122,31 @@ def test_halves_of_earlier_leaders_are_removed(follower):
     for name in ("n1", "n3", "n4"):
         leader = SnapshotNode(name, FILES)
         leader.offer(follower)
-        leader.carry(follower, 3)
+        leader.transfer(follower, 3)
         assert len(incoming(follower)) == 1
         follower.wait(transfer.RETRY_S)
 
 
 def test_a_half_that_nobody_offers_any_more_is_removed(leader, follower):
     leader.offer(follower)
-    leader.carry(follower, 3)
+    leader.transfer(follower, 3)
     follower.wait(transfer.IDLE_S + 1)
     assert incoming(follower) == []
 
 
 def test_a_partial_download_is_removed_even_if_the_next_one_never_starts(leader, follower):
     leader.offer(follower)
-    leader.carry(follower, 3)
+    leader.transfer(follower, 3)
     next_leader = SnapshotNode("n3", FILES)
     next_leader.offer(follower)
-    next_leader.carry(follower, 0)
+    next_leader.transfer(follower, 0)
     follower.wait(transfer.IDLE_S + 1)
     assert incoming(follower) == []
 
 
 def test_a_snapshot_that_was_not_installed_is_removed(leader, follower):
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     follower.snapshots.take_fetched()
     follower.wait(0)
     assert incoming(follower) == []
@@ -154,7 +154,7 @@ def test_a_snapshot_that_was_not_installed_is_removed(leader, follower):
 
 def test_what_the_disk_fails_to_remove_is_removed_later(leader, follower):
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     follower.snapshots.take_fetched()
     follower.disk.fail_at(follower.disk.operation_count + 1, errno.EIO)
     follower.wait(0)
@@ -169,13 +169,13 @@ def test_a_copy_goes_on_when_the_lead_moves(leader, follower):
     next_leader = SnapshotNode("n3", FILES)
     next_leader.machine.index = 60
     next_leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     assert follower.snapshots.take_fetched().position == Position(42, 3)
 
 
 def test_a_whole_copy_is_kept_when_a_new_leader_offers_another_one(leader, follower):
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     SnapshotNode("n3", FILES).offer(follower)
     assert stored(follower, follower.snapshots.take_fetched().directory) == FILES
 
@@ -185,9 +185,9 @@ def test_a_new_leader_takes_over_when_the_old_one_is_gone(leader, follower):
     next_leader = SnapshotNode("n3", FILES)
     next_leader.machine.index = 60
     next_leader.offer(follower)
-    leader.carry(follower, 3)
+    leader.transfer(follower, 3)
     next_leader.offer(follower)
-    next_leader.carry(follower)
+    next_leader.transfer(follower)
     assert follower.snapshots.take_fetched().position == Position(60, 3)
 
 
@@ -210,9 +210,9 @@ def test_a_follower_without_room_says_so_and_pins_nothing(leader, follower):
     follower.disk.room_bytes = MIB
     leader.offer(follower)
     assert leader.snapshots.pinned_index() == 42
-    leader.carry(follower)
+    leader.transfer(follower)
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     assert "it needs 70 MiB of disk, 1 MiB are free" in leader.snapshots.problem("n2")
     assert leader.snapshots.pinned_index() is None
     assert incoming(follower) == []
@@ -225,7 +225,7 @@ def test_a_follower_without_room_says_so_and_pins_nothing(leader, follower):
     leader.snapshots.forget("n2")
     assert leader.snapshots.problem("n2") == "", "it is being added again"
     assert leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     assert stored(follower, follower.snapshots.take_fetched().directory) == FILES
     assert leader.snapshots.problem("n2") == ""
 
@@ -239,7 +239,7 @@ def test_a_disk_that_others_fill_meanwhile_keeps_room_for_the_log(leader, follow
         follower.disk.room_bytes = RESERVE_BYTES
 
     follower.disk.write = write_and_fill
-    leader.carry(follower)
+    leader.transfer(follower)
     assert "65 MiB of disk, 64 MiB are free" in follower.snapshots._incoming.download.problem
     assert incoming(follower) == []
 
@@ -263,12 +263,12 @@ def test_an_error_of_the_followers_disk_leaves_nothing_and_is_told():
         leader, follower = SnapshotNode("n1", SMALL), SnapshotNode("n2")
         leader.offer(follower)
         follower.disk.fail_at(follower.disk.operation_count + operation, errno.ENOSPC)
-        leader.carry(follower)
+        leader.transfer(follower)
         if problem := follower.snapshots._incoming.download.problem:
             assert "No space left" in problem
             assert incoming(follower) == [], operation
             leader.offer(follower)
-            leader.carry(follower)
+            leader.transfer(follower)
             assert leader.snapshots.problem("n2") == problem
             told += 1
         follower.disk.kill()
@@ -292,12 +292,12 @@ def test_making_a_snapshot_is_a_phase_of_its_own(leader, follower):
 
 def test_an_unsound_snapshot_is_reported_to_the_leader_and_made_anew(leader, follower):
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     unsound = follower.snapshots.take_fetched()
     follower.snapshots.refuse("the database is damaged")
     assert incoming(follower) == []
     leader.offer(follower)
-    leader.carry(follower)
+    leader.transfer(follower)
     assert leader.snapshots.problem("n2") == "it cannot be installed: the database is damaged"
     leader.wait(transfer.PROBLEM_S)
     follower.wait(transfer.PROBLEM_S)

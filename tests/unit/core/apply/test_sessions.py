@@ -12,7 +12,7 @@ from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Metadata
 
 from tests.helpers.chain import check_chain
-from tests.helpers.naming import named
+from tests.helpers.failure_context import failure_context
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     START_US,
@@ -244,7 +244,7 @@ class Client:
 def test_no_op_id_is_decided_twice_whatever_the_network_and_the_clock_do(monkeypatch):
     monkeypatch.setattr(limits, "RECEIPT_WINDOW_US", 100)
     for seed in range(150):
-        with named(f"seed {seed}"):
+        with failure_context(f"seed {seed}"):
             _decide_once(Random(seed))
 
 

@@ -20,7 +20,7 @@ def logged(tmp_path, caplog):
                 with caplog.at_level("WARNING", logger="statehouse_server.node"):
                     for term in (2, 3):
                         change(served)
-                        served.consensus.tell(term=term)
+                        served.consensus.set_status(term=term)
                         await asyncio.sleep(0)
 
         run(scenario)
@@ -49,7 +49,7 @@ def test_who_gives_peers_to_a_node_that_takes_none_is_told_so(logged):
 
 def test_a_leader_names_full_disks_and_wrong_clocks(logged):
     def spoil(served):
-        served.consensus.fill("n1")
+        served.consensus.set_full_disks("n1")
         served.consensus.clocks_ahead = {"n2": -3600.0, "n3": 0.1}
 
     disks, clocks = logged(spoil)

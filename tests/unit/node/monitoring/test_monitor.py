@@ -46,9 +46,9 @@ def test_commits_are_counted_by_outcome(tmp_path):
             monitor = monitor_of(served)
             await served.commit(("agent", "key", "1"))
             await served.commit(("agent", "key", "2"))
-            served.consensus.lose_answers = 1
+            served.consensus.drop_responses = 1
             assert (await refusal(served)).reason == "REASON_OUTCOME_UNKNOWN"
-            served.consensus.fill("n1", "n2")
+            served.consensus.set_full_disks("n1", "n2")
             assert (await refusal(served)).reason == "REASON_STORAGE_FULL"
             counted = samples(monitor)
             assert counted['statehouse_commits_total{outcome="committed"}'] == 2
@@ -60,7 +60,7 @@ def test_commits_are_counted_by_outcome(tmp_path):
             assert counted["statehouse_commit_ts"] == 3
 
     async def refusal(served):
-        return await served.refused(
+        return await served.expect_error(
             "state",
             "Commit",
             op_id={"client_id": b"client-of-a-test", "sequence": 9},
@@ -78,7 +78,7 @@ def test_a_linearizable_read_shows_how_long_the_leader_took_to_prove_that_it_lea
             await served.call("state", "Get", namespace="ns", agent_id="agent", key="key")
             assert samples(monitor)[name] == 1
             served.consensus.confirms_reads = False
-            await served.refused("state", "Get", namespace="ns", agent_id="agent", key="key")
+            await served.expect_error("state", "Get", namespace="ns", agent_id="agent", key="key")
             assert samples(monitor)[name] == 1
 
     run(scenario)
@@ -96,7 +96,7 @@ def test_calls_are_counted_by_method_and_code_however_they_come(tmp_path):
                 await exchange.write(message.SerializeToString())
                 await exchange.read()
             await exchange.done_writing()
-            await served.refused("history", "Resolve", namespace="ns", at={"commit_ts": 99})
+            await served.expect_error("history", "Resolve", namespace="ns", at={"commit_ts": 99})
             while calls_of(samples(monitor)).get("StateService/Exchange OK") != 1:
                 await asyncio.sleep(0.01)
             counted = samples(monitor)

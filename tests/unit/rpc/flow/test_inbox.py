@@ -11,8 +11,8 @@ from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure import request_budget
 from statehouse_server.rpc.backpressure.request_budget import Inbox
 
-from tests.helpers.half_call import HalfCall
-from tests.helpers.heap import held_bytes
+from tests.helpers.heap import allocated_bytes
+from tests.helpers.partial_call import PartialCall
 from tests.helpers.served_node import operation, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -134,9 +134,9 @@ def test_half_a_message_on_an_exchange_does_not_stay_for_ever(monkeypatch, tmp_p
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             for announced_bytes in (3 * 1024 * 1024, 2**32 - 1):
-                call = await asyncio.to_thread(HalfCall, node.address, EXCHANGE)
+                call = await asyncio.to_thread(PartialCall, node.address, EXCHANGE)
                 sent = await asyncio.to_thread(call.send, 2 * 1024 * 1024, announced_bytes)
-                assert not sent or await asyncio.to_thread(call.is_hung_up)
+                assert not sent or await asyncio.to_thread(call.is_closed)
                 call.close()
             await node.commit(("a", "k", "2"))
 
@@ -153,12 +153,12 @@ def test_a_large_commit_leaves_nothing_behind_whether_it_is_taken_or_not(tmp_pat
         async with serving(tmp_path) as node:
             value = bytes(1_000_000)
             await node.commit(("a", "k", value))
-            await node.refused("state", "Commit", operations=[operation("a", "k", value)])
+            await node.expect_error("state", "Commit", operations=[operation("a", "k", value)])
             await asyncio.sleep(0.1)
             gc.disable()
             before = large()
             for _ in range(3):
-                await node.refused("state", "Commit", operations=[operation("a", "k", value)])
+                await node.expect_error("state", "Commit", operations=[operation("a", "k", value)])
             while large() > before:  # `run` bounds it
                 await asyncio.sleep(0.1)
 
@@ -173,7 +173,7 @@ def test_a_large_commit_that_waits_for_its_outcome_is_kept_by_the_queue_alone(tm
         async with serving(tmp_path) as node:
             node.consensus.hold = True
             told = operation("a", "k", bytes(1_000_000))
-            before_bytes = held_bytes()
+            before_bytes = allocated_bytes()
             sent = [
                 asyncio.create_task(node.commit(told, preconditions=[{**KEY, "version": 7}]))
                 for _ in range(8)
@@ -181,8 +181,8 @@ def test_a_large_commit_that_waits_for_its_outcome_is_kept_by_the_queue_alone(tm
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0.01)
             # This process is the client, too, which holds two copies of each.
-            assert held_bytes() - before_bytes < 28_000_000
-            node.consensus.let_go()
+            assert allocated_bytes() - before_bytes < 28_000_000
+            node.consensus.release()
             await asyncio.gather(*sent, return_exceptions=True)
 
     run(scenario)

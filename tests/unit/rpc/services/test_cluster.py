@@ -49,7 +49,7 @@ def test_adding_a_member_tells_each_step(tmp_path):
 def test_a_member_that_cannot_be_added_is_refused_in_words(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.refused("cluster", "AddMember", peer_address="127.0.0.1:9")
+            refused = await node.expect_error("cluster", "AddMember", peer_address="127.0.0.1:9")
             assert (refused.code, refused.reason) == (
                 Code.FAILED_PRECONDITION,
                 "REASON_MEMBERSHIP_REFUSED",
@@ -64,7 +64,7 @@ def test_removing_a_member_tells_who_is_left(tmp_path):
         async with serving(tmp_path) as node:
             told = await node.call("cluster", "RemoveMember", name="n2")
             assert [member.name for member in told.members] == ["n1"]
-            refused = await node.refused("cluster", "RemoveMember", name="n7")
+            refused = await node.expect_error("cluster", "RemoveMember", name="n7")
             assert refused.reason == "REASON_MEMBERSHIP_REFUSED"
 
     run(scenario)
@@ -73,7 +73,7 @@ def test_removing_a_member_tells_who_is_left(tmp_path):
 def test_a_leader_that_is_to_be_removed_hands_over_and_names_the_next(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.refused("cluster", "RemoveMember", name="n1")
+            refused = await node.expect_error("cluster", "RemoveMember", name="n1")
             assert refused.reason == "REASON_NOT_LEADER"
             assert (refused.details.leader.name, refused.details.leader.address) == (
                 "n2",
@@ -88,7 +88,7 @@ def test_leadership_is_handed_over(tmp_path):
         async with serving(tmp_path) as node:
             told = await node.call("cluster", "TransferLeadership")
             assert (told.leader_name, told.leader_address, told.term) == ("n2", "127.0.0.1:22", 2)
-            refused = await node.refused("cluster", "TransferLeadership", name="n1")
+            refused = await node.expect_error("cluster", "TransferLeadership", name="n1")
             assert refused.reason == "REASON_NOT_LEADER"
 
     run(scenario)
@@ -111,7 +111,7 @@ def test_leadership_is_handed_over(tmp_path):
 def test_a_request_that_makes_no_sense_is_refused_in_words(tmp_path, name, fields):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.refused("cluster", name, **fields)
+            refused = await node.expect_error("cluster", name, **fields)
             assert refused.code is Code.INVALID_ARGUMENT
 
     run(scenario)
@@ -126,7 +126,7 @@ def test_only_the_leader_changes_members(tmp_path):
                 ("RemoveMember", {"name": "n2"}),
                 ("TransferLeadership", {}),
             ):
-                refused = await node.refused("cluster", name, **fields)
+                refused = await node.expect_error("cluster", name, **fields)
                 assert refused.reason == "REASON_NOT_LEADER"
 
     run(scenario)

@@ -19,7 +19,7 @@ from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.storage.views import StateView
 
-from tests.helpers.heap import held_bytes
+from tests.helpers.heap import allocated_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
 
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
@@ -165,7 +165,7 @@ def test_a_call_that_fails_fails_alone(tmp_path):
 def test_a_repeated_op_id_gets_the_first_answer(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
-            node.consensus.lose_answers = 1
+            node.consensus.drop_responses = 1
             told = await stream.ask(commit(1, sequence=5))
             assert reason(told[1]) == "REASON_OUTCOME_UNKNOWN"
             told = await stream.ask(commit(2, sequence=5), commit(3, "2", sequence=5))
@@ -214,7 +214,7 @@ def test_a_full_queue_refuses_only_what_it_cannot_hold(tmp_path, monkeypatch):
             told = await stream.replies(2)
             assert {reason(reply) for reply in told.values()} == {"REASON_OVERLOADED"}
             assert set(told) == {3, 4}
-            node.consensus.let_go()
+            node.consensus.release()
             assert set(await stream.replies(2)) == {1, 2}
 
     run(scenario)
@@ -236,7 +236,7 @@ def test_beyond_the_calls_under_way_a_stream_is_not_read_on(tmp_path, monkeypatc
             assert node.consensus.proposed == 4
             # What waits takes no memory here: it may be megabytes on each of thousands of streams.
             assert sum(map(bool, arrived)) == 4
-            node.consensus.let_go()
+            node.consensus.release()
             assert set(await stream.replies(7)) == set(range(1, 8))
 
     run(scenario)
@@ -309,7 +309,7 @@ def test_garbage_ends_the_stream_after_what_came_before_is_answered(tmp_path):
             await stream.call.write(b"\xff\xff\xff")
             while not node.consensus.held:
                 await asyncio.sleep(0.001)
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await stream.replies(1))[1].commit.commit_ts == 1
             code, details = await stream.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
@@ -326,7 +326,7 @@ def test_a_client_that_has_no_more_calls_still_gets_its_answers(tmp_path):
             await stream.call.done_writing()
             while not node.consensus.held:
                 await asyncio.sleep(0.001)
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await stream.replies(1))[1].commit.commit_ts == 1
             assert await stream.end() == (grpc.StatusCode.OK, None)
 
@@ -344,7 +344,7 @@ def test_a_stopping_node_answers_what_it_took_and_ends_the_streams(tmp_path):
                 await asyncio.sleep(0.001)
             stopping = asyncio.create_task(node.server.stop(100))
             assert await idle.end() == (grpc.StatusCode.OK, None)
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await stream.replies(1))[1].commit.commit_ts == 1
             assert await stream.end() == (grpc.StatusCode.OK, None)
             await asyncio.wait_for(stopping, 50)
@@ -373,7 +373,7 @@ def test_a_client_that_leaves_takes_nothing_of_the_node_with_it(tmp_path):
             stream.call.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await stream.call.wait_for_connection()
-            node.consensus.let_go()
+            node.consensus.release()
             other = Stream(node)
             told = await other.ask(commit(1), commit(2, key="j"))
             assert (told[1].commit.commit_ts, told[2].commit.commit_ts) == (1, 2)
@@ -393,7 +393,7 @@ def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_other
             stream.call.cancel()
             while node.server._exchange._streams:
                 await asyncio.sleep(0.001)
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await node.commit(("a", "k", "1"), sequence=3)).commit_ts == 1
             assert node.server._outbox.unsent_bytes == 0
 
@@ -481,7 +481,7 @@ def test_answers_to_commits_come_in_several_messages_when_they_tell_many_version
             await stream.send(*calls, get(8))
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0)
-            node.consensus.let_go()
+            node.consensus.release()
             told = await stream.replies(8)
             assert [told[n].commit.versions for n in range(1, 8)] == [[n] * 3 for n in range(1, 8)]
 
@@ -501,7 +501,7 @@ def test_answers_to_commits_come_in_several_messages_when_they_tell_long_keys(tm
                 await stream.send(call)
             while len(node.consensus.held) < 45:
                 await asyncio.sleep(0)
-            node.consensus.let_go()
+            node.consensus.release()
             told = await stream.replies(45)
             assert {len(reply.commit.results) for reply in told.values()} == {100}
 
@@ -579,9 +579,9 @@ def test_an_idle_stream_keeps_nothing_of_its_last_message(tmp_path):
         async with exchanging(tmp_path) as (node, stream):
             large = get(1, key="k" * 3_000_000)
             await stream.ask(large)
-            before_bytes, idle = held_bytes(), [Stream(node) for _ in range(8)]
+            before_bytes, idle = allocated_bytes(), [Stream(node) for _ in range(8)]
             for other in idle:
                 assert reason((await other.ask(large))[1]) == "REASON_TOO_LARGE"
-            assert held_bytes() - before_bytes < 6_000_000
+            assert allocated_bytes() - before_bytes < 6_000_000
 
     run(scenario)

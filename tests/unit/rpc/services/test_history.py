@@ -289,7 +289,7 @@ def test_an_explanation_tells_when_there_is_more_than_the_limit_allows(tmp_path)
                 assert pages[-1].truncated is truncated
             never = await ask(node, "Explain", **{**KEY, "key": "never"})
             assert not never.commits
-            refused = await node.refused(
+            refused = await node.expect_error(
                 "history", "Explain", **KEY, limit=limits.EXPLAIN_COMMITS_MAX + 1
             )
             assert refused.details.limit.name == "explain_commits_max"
@@ -349,7 +349,7 @@ def test_points_of_a_diff_are_labels_of_the_agent_on_their_own_side(tmp_path):
                 b={"label": "theirs"},
             )
             assert (told.a, told.b) == (1, 2)
-            refused = await node.refused("history", "Diff", **AGENT, b={"label": "theirs"})
+            refused = await node.expect_error("history", "Diff", **AGENT, b={"label": "theirs"})
             assert refused.reason == "REASON_LABEL_NOT_FOUND"
 
     run(scenario)
@@ -387,7 +387,7 @@ def test_every_read_takes_a_label_for_a_point(tmp_path):
             for service, name in (("state", "Scan"), ("state", "ListKeys"), ("history", "Blame")):
                 (page,) = await node.call(service, name, **AGENT, at=at)
                 assert page.served_at == 1
-            refused = await node.refused("state", "Get", **KEY, at={"label": "never"})
+            refused = await node.expect_error("state", "Get", **KEY, at={"label": "never"})
             assert (refused.code, refused.reason) == (Code.NOT_FOUND, "REASON_LABEL_NOT_FOUND")
             assert "'then'" in refused.text
 
@@ -511,7 +511,7 @@ def test_a_question_that_makes_no_sense_is_refused_in_words(tmp_path, name, fiel
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await node.refused("history", name, **fields)
+            refused = await node.expect_error("history", name, **fields)
             assert refused.reason == f"REASON_{reason}"
             assert refused.text
 
@@ -528,7 +528,7 @@ def test_a_follower_sends_its_callers_to_the_leader_unless_its_own_state_will_do
                     told = await node.call("history", name)
                     assert told[-1].events == 1
                     continue
-                refused = await node.refused("history", name, **fields)
+                refused = await node.expect_error("history", name, **fields)
                 assert refused.reason == "REASON_NOT_LEADER", name
                 assert refused.details.leader.address == "127.0.0.1:22"
                 stale = await ask(node, name, **fields, consistency="CONSISTENCY_STALE")
@@ -543,7 +543,7 @@ def test_a_row_that_fits_no_message_is_refused_by_its_limit(tmp_path):
             fields = ",".join(f'"{number}":1' for number in range(500))
             metadata = {"reason": "x" * 10_000}
             await node.commit(("a", "k", "{" + fields + "}"), metadata=metadata)
-            refused = await node.refused("history", "Blame", **AGENT, fields=True)
+            refused = await node.expect_error("history", "Blame", **AGENT, fields=True)
             assert refused.details.limit.name == "blame_bytes_max"
             assert refused.code is Code.INVALID_ARGUMENT
             assert len((await ask(node, "Blame", **AGENT)).keys) == 1
@@ -559,7 +559,7 @@ def test_now_may_come_from_a_client_whose_clock_is_a_little_ahead(tmp_path):
             found = await node.call("history", "Resolve", at={"time_us": time_us})
             assert found.commit_ts == 1
             assert time.time_ns() // 1000 > time_us
-            refused = await node.refused("history", "Resolve", at={"time_us": time_us + 10**9})
+            refused = await node.expect_error("history", "Resolve", at={"time_us": time_us + 10**9})
             assert refused.reason == "REASON_FUTURE_POINT"
 
     run(scenario)

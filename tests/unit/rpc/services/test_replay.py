@@ -10,7 +10,7 @@ from statehouse_server.rpc.services import events, replay, watch
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
-from tests.helpers.served_node import CLIENT, end_of, fork, label, operation, run, serving
+from tests.helpers.served_node import CLIENT, drain, fork, label, operation, run, serving
 
 AGENT = {"namespace": "ns", "agent_id": "a"}
 
@@ -204,7 +204,9 @@ def test_a_follower_resumes_after_what_is_committed_but_not_in_the_future(tmp_pa
         async with serving(tmp_path) as node:
             await filled(node)
             following = {**AGENT, "follow": True}
-            refused = await node.refused("state", "Replay", **following, start={"commit_ts": 8})
+            refused = await node.expect_error(
+                "state", "Replay", **following, start={"commit_ts": 8}
+            )
             assert refused.code is grpc.StatusCode.OUT_OF_RANGE
             assert refused.reason == "REASON_FUTURE_POINT"
             assert "7" in refused.text
@@ -324,7 +326,7 @@ def test_a_linearizable_follower_is_sent_on_when_leadership_is_lost(tmp_path):
             assert (await stale.read()).events
             node.consensus.follow(node.consensus.other)
             with pytest.raises(grpc.aio.AioRpcError) as ended:
-                await end_of(follow)
+                await drain(follow)
             assert ended.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             stale.cancel()
 
@@ -381,7 +383,7 @@ def test_filters_that_make_no_sense_are_refused(tmp_path, fields):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await node.refused("state", "Replay", **fields)
+            refused = await node.expect_error("state", "Replay", **fields)
             assert refused.code is grpc.StatusCode.INVALID_ARGUMENT
 
     run(scenario)
@@ -440,9 +442,9 @@ def test_proofs_alone_tell_all_events_and_nothing_of_them(tmp_path):
             first = await node.call("state", "Replay", proof_only=True, limit=1)
             assert [link for page in first for link in page.events] == links[:1]
             for narrowed in (AGENT, {"prefix": "a"}, {"caused_by": 1}, {"last": 1}):
-                refused = await node.refused("state", "Replay", proof_only=True, **narrowed)
+                refused = await node.expect_error("state", "Replay", proof_only=True, **narrowed)
                 assert refused.reason == "REASON_INVALID_ARGUMENT"
-            refused = await node.refused("state", "Replay", proof_only=True, follow=True)
+            refused = await node.expect_error("state", "Replay", proof_only=True, follow=True)
             assert "leave out" in refused.text
 
     run(scenario)
@@ -455,7 +457,9 @@ def test_a_range_may_be_bounded_by_labels(tmp_path):
             await node.commit(label("a", "from", 2), label("a", "to", 3))
             bounds = {"start": {"label": "from"}, "end": {"label": "to"}}
             assert seen(await node.call("state", "Replay", **AGENT, **bounds)) == [3]
-            refused = await node.refused("state", "Replay", **AGENT, start={"label": "nowhere"})
+            refused = await node.expect_error(
+                "state", "Replay", **AGENT, start={"label": "nowhere"}
+            )
             assert refused.reason == "REASON_LABEL_NOT_FOUND"
 
     run(scenario)

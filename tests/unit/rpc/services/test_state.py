@@ -12,8 +12,8 @@ from statehouse_server.core import limits
 from tests.helpers.served_node import (
     CLIENT,
     SERVICES,
-    Refusal,
-    end_of,
+    CallError,
+    drain,
     fork,
     operation,
     run,
@@ -82,7 +82,7 @@ def test_the_future_is_an_error(tmp_path):
             await node.commit(("a", "k", "1"))
             for at in ({"commit_ts": 2}, {"commit_ts": 2**64 - 1}, {"time_us": 10**16}):
                 for name, fields in (("Get", KEY), ("Scan", AGENT), ("ListKeys", AGENT)):
-                    refused = await node.refused("state", name, **fields, at=at)
+                    refused = await node.expect_error("state", name, **fields, at=at)
                     assert (refused.code, refused.reason) == (
                         Code.OUT_OF_RANGE,
                         "REASON_FUTURE_POINT",
@@ -124,10 +124,10 @@ def test_reads_of_many_keys_are_bounded_in_number_and_bytes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             keys = ["k"] * (limits.GET_MANY_KEYS_MAX + 1)
-            refused = await node.refused("state", "GetMany", **AGENT, keys=keys)
+            refused = await node.expect_error("state", "GetMany", **AGENT, keys=keys)
             assert refused.details.limit.name == "get_many_keys_max"
             await node.commit(("a", "k", b"x" * limits.VALUE_BYTES_MAX))
-            refused = await node.refused("state", "GetMany", **AGENT, keys=["k"] * 5)
+            refused = await node.expect_error("state", "GetMany", **AGENT, keys=["k"] * 5)
             assert refused.details.limit.name == "message_bytes_max"
             assert refused.code is Code.INVALID_ARGUMENT
 
@@ -203,7 +203,7 @@ def test_a_repeated_op_id_gets_the_first_answer_and_other_content_is_refused(tmp
             first = await node.commit(("a", "k", "1"), sequence=1)
             again = await node.commit(("a", "k", "1"), sequence=1)
             assert again == first
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"), sequence=1)
             assert refused.value.reason == "REASON_OP_ID_REUSED"
             assert (await node.call("state", "Get", **KEY)).record.version == 1
@@ -216,7 +216,7 @@ def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             wanted = [{**KEY, "version": 7}, {**KEY, "absent": True}, {**KEY, "unchanged_since": 1}]
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"), preconditions=wanted)
             assert refused.value.code is Code.ABORTED
             conflicts = refused.value.details.conflicts
@@ -265,7 +265,7 @@ def test_a_commit_that_may_not_enter_the_log_is_refused_and_stores_nothing(tmp_p
             given = {"op_id": {"client_id": CLIENT, "sequence": 2}, **fields}
             if fields == {}:
                 del given["op_id"]
-            refused = await node.refused("state", "Commit", **given)
+            refused = await node.expect_error("state", "Commit", **given)
             assert refused.code is Code.INVALID_ARGUMENT
             assert refused.text
             (page,) = await node.call("state", "Replay")
@@ -298,7 +298,7 @@ def test_a_commit_that_may_not_enter_the_log_is_refused_and_stores_nothing(tmp_p
 def test_a_read_that_makes_no_sense_is_refused_in_words(tmp_path, name, fields):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.refused("state", name, **fields)
+            refused = await node.expect_error("state", name, **fields)
             assert refused.code is Code.INVALID_ARGUMENT
             assert refused.reason in ("REASON_INVALID_ARGUMENT", "REASON_TOO_LARGE")
 
@@ -310,7 +310,7 @@ def test_garbage_is_an_invalid_argument_at_every_method_of_every_service(tmp_pat
         async with serving(tmp_path) as node:
             for service, full_name in SERVICES.items():
                 for name in methods(full_name):
-                    with pytest.raises(Refusal) as refused:
+                    with pytest.raises(CallError) as refused:
                         await node.send(service, name, b"\xff\xfe\xfd garbage")
                     assert refused.value.code is Code.INVALID_ARGUMENT, name
 
@@ -320,7 +320,7 @@ def test_garbage_is_an_invalid_argument_at_every_method_of_every_service(tmp_pat
 def test_a_message_above_the_limit_is_refused_by_code(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.send("state", "Commit", b"x" * (limits.MESSAGE_BYTES_MAX + 1))
             assert refused.value.code is Code.RESOURCE_EXHAUSTED
 
@@ -333,16 +333,16 @@ def test_a_node_that_does_not_lead_names_the_leader(tmp_path):
             await node.commit(("a", "k", "1"))
             node.consensus.follow(node.consensus.other)
             await asyncio.sleep(0)
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"))
             assert refused.value.code is Code.FAILED_PRECONDITION
             assert refused.value.details.leader.address == "127.0.0.1:22"
-            linear = await node.refused("state", "Get", **KEY)
+            linear = await node.expect_error("state", "Get", **KEY)
             assert linear.reason == "REASON_NOT_LEADER"
             stale = await node.call("state", "Get", **KEY, consistency="CONSISTENCY_STALE")
             assert (stale.record.value.json, stale.served_at) == (b"1", 1)
             node.consensus.follow(None)
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"))
             assert (refused.value.code, refused.value.reason) == (
                 Code.UNAVAILABLE,
@@ -355,8 +355,8 @@ def test_a_node_that_does_not_lead_names_the_leader(tmp_path):
 def test_a_lost_answer_is_an_unknown_outcome_and_the_same_op_id_tells(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            node.consensus.lose_answers = 1
-            with pytest.raises(Refusal) as refused:
+            node.consensus.drop_responses = 1
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "1"), sequence=1)
             assert (refused.value.code, refused.value.reason) == (
                 Code.UNAVAILABLE,
@@ -375,7 +375,7 @@ def test_a_leader_without_room_hands_the_lead_to_a_member_with_some(tmp_path):
             third = replace(other, member=replace(other.member, name="n3"), match_index=7)
             members = (replace(own, has_room=False), other, third)
             node.consensus._status = replace(status, members=members)
-            with pytest.raises(Refusal, match="n3 is asked to lead instead") as refused:
+            with pytest.raises(CallError, match="n3 is asked to lead instead") as refused:
                 await node.commit(("a", "k", "1"))
             assert refused.value.reason == "REASON_NO_LEADER"
             while node.node.leads():  # `run` bounds it
@@ -389,15 +389,15 @@ def test_writes_are_refused_on_a_full_disk_while_reads_go_on(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            node.consensus.fill("n1")
-            with pytest.raises(Refusal) as refused:
+            node.consensus.set_full_disks("n1")
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"))
             assert (refused.value.code, refused.value.reason) == (
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_STORAGE_FULL",
             )
             assert (await node.call("state", "Get", **KEY)).record.version == 1
-            node.consensus.fill()
+            node.consensus.set_full_disks()
             await node.commit(("a", "k", "2"))
 
     run(scenario)
@@ -412,7 +412,7 @@ def test_a_full_queue_refuses_and_empties_even_when_callers_gave_up(tmp_path, mo
             waiting = [asyncio.create_task(node.commit(("a", "k", "1"))) for _ in range(2)]
             while len(node.consensus.held) < 2:
                 await asyncio.sleep(0.001)
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "2"))
             assert (refused.value.code, refused.value.reason) == (
                 Code.RESOURCE_EXHAUSTED,
@@ -420,7 +420,7 @@ def test_a_full_queue_refuses_and_empties_even_when_callers_gave_up(tmp_path, mo
             )
             waiting[0].cancel()
             await asyncio.wait(waiting[:1])
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await waiting[1]).commit_ts in (1, 2)
             assert (await node.commit(("a", "k", "3"))).commit_ts == 3
 
@@ -431,7 +431,7 @@ def test_a_deadline_without_an_answer_is_the_callers_and_the_node_goes_on(tmp_pa
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.hold = True
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.call(
                     "state",
                     "Commit",
@@ -440,7 +440,7 @@ def test_a_deadline_without_an_answer_is_the_callers_and_the_node_goes_on(tmp_pa
                     operations=[operation("a", "k", "1")],
                 )
             assert refused.value.code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
-            node.consensus.let_go()
+            node.consensus.release()
             assert (await node.commit(("a", "k", "1"), sequence=1)).commit_ts == 1
 
     run(scenario)
@@ -456,7 +456,7 @@ def test_a_fault_is_internal_and_tells_nothing_of_the_inside(tmp_path, caplog):
             # What ends by itself is looked up, too, and there a fault stops the node.
             node.node._endings.follow(leads=False)
             node.node._store.view = broken
-            refused = await node.refused("state", "Get", **KEY)
+            refused = await node.expect_error("state", "Get", **KEY)
             assert (refused.code, refused.reason) == (Code.INTERNAL, "REASON_INTERNAL")
             assert "secret" not in refused.text
             assert "fault_id=" in refused.text
@@ -471,9 +471,9 @@ def test_a_draining_node_refuses_what_is_new_and_ends_what_follows(tmp_path):
             await follow.read()
             await node.node.drain()
             with pytest.raises(grpc.aio.AioRpcError) as ended:
-                await end_of(follow)
+                await drain(follow)
             assert ended.value.code() is Code.UNAVAILABLE
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.commit(("a", "k", "1"))
             assert refused.value.reason == "REASON_SHUTTING_DOWN"
 
@@ -521,7 +521,7 @@ def test_a_stale_read_waits_for_what_its_client_has_seen_and_not_for_ever(tmp_pa
             await node.commit(("a", "k", "2"))
             answer = await waiting
             assert (answer if name == "Get" else answer[0]).served_at == 2
-            refusal = await node.refused("state", name, **stale, at_least=2**64 - 1)
+            refusal = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
             assert refusal.reason == "REASON_NOT_READY"
             assert "applied commit_ts 2" in refusal.text
             # A leader has everything.

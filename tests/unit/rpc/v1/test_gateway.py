@@ -10,7 +10,7 @@ from statehouse_server.core import limits
 from statehouse_server.rpc.v1 import gateway, leader_route
 from statehouse_server.rpc.v1.values import NESTING_MAX
 
-from tests.helpers.served_node import Refusal, fork, label, run, serving
+from tests.helpers.served_node import CallError, fork, label, run, serving
 
 Code = grpc.StatusCode
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -157,7 +157,7 @@ def test_a_second_commit_gets_the_first_answer_and_a_write_after_it_is_refused(t
             await write(node, txn_id, "k", {"n": 1})
             for _ in range(2):
                 assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await write(node, txn_id, "k", {"n": 2})
             assert refused.value.code is Code.FAILED_PRECONDITION
             assert refused.value.text.startswith("Write failed: Transaction not found")
@@ -170,15 +170,15 @@ def test_a_second_commit_gets_the_first_answer_and_a_write_after_it_is_refused(t
 def test_unknown_aborted_and_expired_transactions_are_told_apart(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.refused("v1", "Commit", txn_id="nobody")
+            refused = await node.expect_error("v1", "Commit", txn_id="nobody")
             assert (refused.code, "not found" in refused.text) == (Code.NOT_FOUND, True)
             aborted = await begun(node)
             for _ in range(2):
                 await node.call("v1", "Abort", txn_id=aborted)
-            refused = await node.refused("v1", "Commit", txn_id=aborted)
+            refused = await node.expect_error("v1", "Commit", txn_id=aborted)
             assert refused.code is Code.NOT_FOUND
             expired = await begun(node, timeout_ms=0)
-            refused = await node.refused("v1", "Commit", txn_id=expired)
+            refused = await node.expect_error("v1", "Commit", txn_id=expired)
             assert (refused.code, "expired" in refused.text) == (Code.DEADLINE_EXCEEDED, True)
 
     run(scenario)
@@ -201,7 +201,7 @@ def test_concurrent_commits_of_one_transaction_make_one(tmp_path):
 def test_a_lost_answer_is_asked_for_again_and_nothing_is_doubled(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            node.consensus.lose_answers = 3
+            node.consensus.drop_responses = 3
             assert await committed(node, k={"n": 1}) == 1
             assert await committed(node, k={"n": 2}) == 2
             assert (await node.call("v1", "GetState", **KEY)).version == 2
@@ -218,12 +218,12 @@ def test_when_patience_ends_the_outcome_is_unknown_and_committing_again_tells(
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
             await write(node, txn_id, "k", {"n": 1})
-            node.consensus.lose_answers = 10**6
-            refused = await node.refused("v1", "Commit", txn_id=txn_id)
+            node.consensus.drop_responses = 10**6
+            refused = await node.expect_error("v1", "Commit", txn_id=txn_id)
             assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
-            refused = await node.refused("v1", "Abort", txn_id=txn_id)
+            refused = await node.expect_error("v1", "Abort", txn_id=txn_id)
             assert refused.reason == "REASON_TRANSACTION_FINISHED"
-            node.consensus.lose_answers = 0
+            node.consensus.drop_responses = 0
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert (await node.call("v1", "GetState", **KEY)).version == 1
 
@@ -264,7 +264,7 @@ def test_without_a_leader_the_refusal_is_definite_and_the_transaction_stays_open
                 ("ScanPrefix", AGENT),
                 ("Replay", AGENT),
             ):
-                refused = await node.refused("v1", name, **fields)
+                refused = await node.expect_error("v1", name, **fields)
                 assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
             node.consensus.lead()
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
@@ -299,7 +299,7 @@ def test_a_value_that_v1_cannot_carry_is_an_error_that_names_the_key(tmp_path, v
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", value))
             for name, fields in (("GetState", KEY), ("ScanPrefix", AGENT), ("Replay", AGENT)):
-                refused = await node.refused("v1", name, **fields)
+                refused = await node.expect_error("v1", name, **fields)
                 assert refused.code is Code.INVALID_ARGUMENT
                 assert '"k"' in refused.text
                 assert "statehouse.v2" in refused.text
@@ -314,7 +314,7 @@ def test_what_exceeds_one_message_is_refused_with_the_limit(tmp_path):
             text = '{"s":"' + "x" * 900_000 + '"}'
             for number in range(5):
                 await node.commit(("a", f"k{number}", text))
-            refused = await node.refused("v1", "ScanPrefix", **AGENT)
+            refused = await node.expect_error("v1", "ScanPrefix", **AGENT)
             assert refused.details.limit.name == "message_bytes_max"
             one = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
             assert len(one.entries) == 1
@@ -344,7 +344,7 @@ def test_a_write_that_cannot_be_stored_is_refused_at_once_and_the_rest_stays(tmp
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
             await write(node, txn_id, "good", {"n": 1})
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await write(node, txn_id, key, value)
             assert refused.value.code is Code.INVALID_ARGUMENT
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
@@ -371,7 +371,7 @@ def struct_bytes(levels):
 def test_a_struct_nested_too_deep_to_parse_is_garbage_not_a_crash(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await node.send("v1", "Write", b"\x2a" + sized(struct_bytes(200)))
             assert refused.value.code is Code.INVALID_ARGUMENT
 
@@ -385,7 +385,7 @@ def test_health_and_version_are_told(tmp_path):
             told = await node.call("v1", "Version")
             assert (told.version, told.git_sha) == ("1.2.3", "abc")
             node.consensus.follow(None)
-            refused = await node.refused("v1", "Health")
+            refused = await node.expect_error("v1", "Health")
             assert refused.code is Code.UNAVAILABLE
 
     run(scenario)
@@ -394,7 +394,7 @@ def test_health_and_version_are_told(tmp_path):
 async def taken(node, txn_id):
     try:
         await write(node, txn_id, "k", {"x": "y" * 50})
-    except Refusal as refused:
+    except CallError as refused:
         if refused.code is not Code.RESOURCE_EXHAUSTED:
             raise
         return False

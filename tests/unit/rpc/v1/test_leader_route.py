@@ -17,7 +17,7 @@ from statehouse_server.core.errors import Failure, Reason
 from statehouse_server.rpc.v1 import leader_route
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 
-from tests.helpers.served_node import Refusal, run, serving
+from tests.helpers.served_node import CallError, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
@@ -73,7 +73,7 @@ def test_a_long_replay_through_a_follower_has_every_event_once(tmp_path, monkeyp
 def test_an_answer_lost_at_the_leader_is_asked_for_again_under_the_same_op_id(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            leader.consensus.lose_answers = 2
+            leader.consensus.drop_responses = 2
             txn_id = await staged(follower, {"n": 1})
             assert (await follower.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert leader.consensus.proposed == 3
@@ -95,7 +95,7 @@ def test_a_stalled_leader_is_left_for_the_next_one(tmp_path, monkeypatch):
             commit = asyncio.create_task(follower.call("v1", "Commit", txn_id=txn_id))
             while not leader.consensus.held:
                 await asyncio.sleep(0.01)
-            leader.consensus.let_go()
+            leader.consensus.release()
             assert (await commit).commit_ts == 2
 
     run(scenario)
@@ -109,9 +109,9 @@ def test_a_dead_leader_is_an_unknown_outcome_when_patience_ends(tmp_path, monkey
             txn_id = await staged(follower, {"n": 1})
             monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.3)
             await leader.server.stop(0)
-            refused = await follower.refused("v1", "Commit", txn_id=txn_id)
+            refused = await follower.expect_error("v1", "Commit", txn_id=txn_id)
             assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
-            refused = await follower.refused("v1", "GetState", **KEY)
+            refused = await follower.expect_error("v1", "GetState", **KEY)
             assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
 
     run(scenario)
@@ -120,7 +120,7 @@ def test_a_dead_leader_is_an_unknown_outcome_when_patience_ends(tmp_path, monkey
 def test_a_native_call_is_never_passed_on(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(CallError) as refused:
                 await follower.commit(("a", "k", "1"))
             assert refused.value.reason == "REASON_NOT_LEADER"
             assert refused.value.details.leader.address == leader.address
@@ -132,14 +132,14 @@ def test_a_native_call_is_never_passed_on(tmp_path):
 def test_a_definite_refusal_of_the_leader_comes_back_as_it_is(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            leader.consensus.fill("n1")
+            leader.consensus.set_full_disks("n1")
             txn_id = await staged(follower, {"n": 1})
-            refused = await follower.refused("v1", "Commit", txn_id=txn_id)
+            refused = await follower.expect_error("v1", "Commit", txn_id=txn_id)
             assert (refused.code, refused.reason) == (
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_STORAGE_FULL",
             )
-            leader.consensus.fill()
+            leader.consensus.set_full_disks()
             assert (await follower.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
 
     run(scenario)

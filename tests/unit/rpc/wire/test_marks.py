@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from tests.helpers.served_node import (
-    Refusal,
+    CallError,
     cursor,
     fork,
     label,
@@ -21,7 +21,7 @@ Code = grpc.StatusCode
 
 
 async def refusal(node, *operations, **fields):
-    with pytest.raises(Refusal) as refused:
+    with pytest.raises(CallError) as refused:
         await node.commit(*operations, **fields)
     return refused.value
 
@@ -186,7 +186,7 @@ def test_what_records_a_mark_cannot_be_named_by_clients(tmp_path, agent_id, key)
             for beside in (("a", "k", "1"), cursor("mine", 0), label("a", "x", 1)):
                 refused = await refusal(node, beside, preconditions=[wanted])
                 assert refused.reason == "REASON_INVALID_ARGUMENT"
-            refused = await node.refused("state", "Get", **named)
+            refused = await node.expect_error("state", "Get", **named)
             assert refused.reason == "REASON_INVALID_ARGUMENT"
 
     run(scenario)

@@ -1,7 +1,7 @@
-"""The asyncio client behind the blocking client's face, so that one text tests both.
+"""Exposes the asyncio client through the blocking interface, so one test covers both clients.
 
-`OnALoop` keeps an event loop in a thread of its own and awaits there whatever is called here. It
-adds nothing: what a test sees is what AsyncStatehouse does.
+`BlockingAdapter` runs an event loop in its own thread and awaits every call there. It adds no
+behavior of its own.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HANDLES = (AsyncAsOf, AsyncSubscription)
 _NO_MORE = object()
 
 
-class OnALoop:
+class BlockingAdapter:
     """As Statehouse, on an AsyncStatehouse."""
 
     def __init__(self, *arguments, **options):

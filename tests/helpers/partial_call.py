@@ -11,7 +11,7 @@ _INITIAL_WINDOW = 4
 _FRAME_BYTES_MAX = 16384
 
 
-class HalfCall:
+class PartialCall:
     """One connection with one call; obeys HTTP/2's windows, so only the message is wrong."""
 
     def __init__(self, address: str, path: str) -> None:
@@ -53,7 +53,7 @@ class HalfCall:
             return False
         return True
 
-    def is_hung_up(self) -> bool:
+    def is_closed(self) -> bool:
         """Reads on until the node ends the connection, or is silent for 5 s."""
         try:
             while True:

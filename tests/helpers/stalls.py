@@ -19,7 +19,7 @@ SILENCE_S = 0.5
 """Half of what makes a follower campaign: all may have stood still for a little longer."""
 
 
-class Standstill:
+class StallDetector:
     """`with` watches this process, the disk of a folder, and processes that never rest for long."""
 
     def __init__(self, folder: Path, pids: Iterable[int] = ()) -> None:
@@ -30,7 +30,7 @@ class Standstill:
         self._thread = threading.Thread(target=self._watch, name="standstill")
 
     @property
-    def was_long(self) -> bool:
+    def stalled(self) -> bool:
         """Whether a leader may have lost its lead by it."""
         return self._longest_s > SILENCE_S
 
@@ -61,19 +61,19 @@ class Standstill:
 
 def measured(
     folder: Path, measure: Callable[[], T], failure: type[Exception]
-) -> tuple[T, Standstill]:
+) -> tuple[T, StallDetector]:
     """What `measure` returns, and what stood still meanwhile.
 
     Clients that measure do not look for another leader: where one of them fails because the machine
     stood still, all is measured again.
     """
     while True:
-        standstill = Standstill(folder)
+        standstill = StallDetector(folder)
         try:
             with standstill:
                 return measure(), standstill
         except failure:
-            if not standstill.was_long:
+            if not standstill.stalled:
                 raise
 
 

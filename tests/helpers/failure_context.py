@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def named(case: object) -> Iterator[None]:
+def failure_context(case: object) -> Iterator[None]:
     """Adds the case to an error's text and lets the error go on."""
     try:
         yield

@@ -24,20 +24,20 @@ from statehouse_cluster.interfaces import (
 )
 
 
-class LoneConsensus:
+class FakeConsensus:
     """Made by the node as the real one is; `last` is the one made last."""
 
-    last: LoneConsensus
+    last: FakeConsensus
 
     def __init__(self, settings, machine, *, deliver, on_status, on_fatal, report):
-        LoneConsensus.last = self
+        FakeConsensus.last = self
         self.machine = machine
         self.deliver = deliver
         self.on_status = on_status
         self.on_fatal = on_fatal
         self.index = machine.position().index
-        self.lose_answers = 0
-        self.refuse_proposals = 0
+        self.drop_responses = 0
+        self.reject_proposals = 0
         self.confirms_reads = True
         self.hold = False
         self.held: list[Outcome] = []
@@ -84,16 +84,16 @@ class LoneConsensus:
 
     def _propose(self, command, ticket):
         self.proposed += 1
-        if not self._status.ready or self.refuse_proposals:
-            self.refuse_proposals = max(0, self.refuse_proposals - 1)
+        if not self._status.ready or self.reject_proposals:
+            self.reject_proposals = max(0, self.reject_proposals - 1)
             self._end(Outcome(ticket, error=NotLeaderError()))
             return
         self.index += 1
         payload = self.machine.group([command], self._status.level)
         entry = Entry(self.index, 1, payload)
         ((answer,),) = self.machine.apply([entry], Position(self.index, 1), None)
-        if self.lose_answers:
-            self.lose_answers -= 1
+        if self.drop_responses:
+            self.drop_responses -= 1
             self._end(Outcome(ticket, error=OutcomeUnknownError()))
         else:
             self._end(Outcome(ticket, result=answer))
@@ -128,17 +128,17 @@ class LoneConsensus:
     # -- What a test does
 
     def lead(self):
-        self.tell(cluster_id="c1", role=Role.LEADER, term=1, leader=self.me, ready=True)
+        self.set_status(cluster_id="c1", role=Role.LEADER, term=1, leader=self.me, ready=True)
 
     def follow(self, leader):
-        self.tell(cluster_id="c1", role=Role.FOLLOWER, term=2, leader=leader, ready=False)
+        self.set_status(cluster_id="c1", role=Role.FOLLOWER, term=2, leader=leader, ready=False)
 
-    def fill(self, *names):
+    def set_full_disks(self, *names):
         """Leaves only these members without room on their disks."""
         self.full = names
-        self.tell()
+        self.set_status()
 
-    def tell(self, **changes):
+    def set_status(self, **changes):
         members = tuple(
             MemberStatus(member, True, True, 0, has_room=member.name not in self.full)
             for member in (self.me, self.other)
@@ -146,7 +146,7 @@ class LoneConsensus:
         self._status = dataclasses.replace(self._status, members=members, **changes)
         self.on_status(self._status)
 
-    def let_go(self):
+    def release(self):
         self.hold = False
         held, self.held = self.held, []
         self.deliver(held)
