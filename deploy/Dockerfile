@@ -1,21 +1,22 @@
-# One node, or statehousectl. From the root: docker build -f deploy/Dockerfile -t statehouse .
-# A node that runs alone makes its own certificates:
+# An image with the server and statehousectl. Build it from the repository root:
+#   docker build -f deploy/Dockerfile -t statehouse .
+# A single node creates its own certificates:
 #   docker run -d --name statehouse -p 50051:50051 -v statehouse:/var/lib/statehouse statehouse
 #   docker exec statehouse statehousectl cluster status
-#   docker cp statehouse:/var/lib/statehouse/data/secure/admin.toml .      # what clients need
+#   docker cp statehouse:/var/lib/statehouse/data/secure/admin.toml .      # client credentials
 FROM python:3.11-slim
 
 WORKDIR /src
 COPY deploy/requirements.lock ./
 RUN pip install --no-cache-dir --require-hashes -r requirements.lock
 COPY LICENSE README.md pyproject.toml ./
+COPY scripts/hatch_metadata.py ./scripts/hatch_metadata.py
 COPY cluster ./cluster
-COPY proto ./proto
 COPY sdk ./sdk
 COPY statehouse ./statehouse
-RUN pip install --no-cache-dir --no-deps --no-build-isolation .
+RUN pip install --no-cache-dir --no-deps --no-build-isolation ./sdk .
 
-# Volumes that are mounted there begin with these owners.
+# New volumes mounted at these paths inherit their owner.
 RUN useradd --uid 10001 --home-dir /var/lib/statehouse statehouse \
     && install -d -o statehouse -m 700 /var/lib/statehouse /etc/statehouse
 USER 10001

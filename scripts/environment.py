@@ -1,22 +1,89 @@
-"""Lets any Python start a script: that of .venv takes over if this one lacks the project."""
+#!/usr/bin/env python3
+"""Create .venv and install this checkout into it, in editable mode and with pinned dependencies.
 
-from __future__ import annotations
+Does nothing if .venv is up to date. Uses only the standard library, so any Python can run it.
+"""
 
+import argparse
+import hashlib
 import importlib.util
 import os
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
-PYTHON = Path(__file__).resolve().parent.parent / ".venv" / "bin" / "python"
+ROOT = Path(__file__).resolve().parent.parent
+VENV = ROOT / ".venv"
+PYTHON = VENV / "bin" / "python"
+DEPLOYMENT_LOCK = ROOT / "deploy" / "requirements.lock"
+DEVELOPMENT_LOCK = ROOT / "requirements-dev.lock"
+PIP_INSTALL = ("-m", "pip", "--disable-pip-version-check", "--quiet", "install")
+TOOL_TIMEOUT_S = 900
 
 
 def use_project_environment() -> None:
-    """Starts the running script anew where the project is installed; returns if it is here."""
+    """Re-execute the running script with the Python in .venv, unless this one has the project."""
     if importlib.util.find_spec("rocksdict") is not None:
         return
     if not PYTHON.exists() or Path(sys.executable) == PYTHON:
         sys.exit(
             f"the project is not installed for {sys.executable}: "
-            "run scripts/quickstart, which makes .venv, or install it with pip"
+            "run scripts/quickstart, which creates .venv, or install it with pip"
         )
     os.execv(PYTHON, [str(PYTHON), *sys.argv])
+
+
+def install_tool(requirement: str, *pip_options: str) -> Path:
+    """Install a pinned package under build/ once, and return the directory to put on PYTHONPATH."""
+    directory = ROOT / "build" / f"{requirement.replace('==', '-')}-{sys.implementation.cache_tag}"
+    if not directory.exists():
+        partial = directory.with_name(f"{directory.name}.partial")
+        shutil.rmtree(partial, ignore_errors=True)
+        command = [sys.executable, *PIP_INSTALL, *pip_options, "--target", str(partial)]
+        subprocess.run([*command, requirement], check=True, timeout=TOOL_TIMEOUT_S)
+        partial.rename(directory)
+    return directory
+
+
+def install(*, dev: bool) -> None:
+    """Bring .venv up to date. A development environment also serves where `dev` is false."""
+    inputs = (
+        ROOT / "pyproject.toml",
+        ROOT / "sdk/pyproject.toml",
+        DEPLOYMENT_LOCK,
+        DEVELOPMENT_LOCK,
+    )
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
+    runtime = f"{digest} {sys.version.split()[0]} {ROOT}"
+    wanted = f"{runtime} dev" if dev else runtime
+    stamp = VENV / ".installed-for"
+    if PYTHON.exists() and stamp.exists() and stamp.read_text() in (wanted, f"{runtime} dev"):
+        return
+    lock = DEVELOPMENT_LOCK if dev else DEPLOYMENT_LOCK
+    print(f"Installing {lock.relative_to(ROOT)} into .venv", flush=True)
+    # pip is missing after `uv venv`, or after a failed attempt on Debian without python3-venv.
+    if not PYTHON.with_name("pip").exists():
+        subprocess.run([sys.executable, "-m", "venv", VENV], check=True)
+    pip_install = [str(PYTHON), *PIP_INSTALL, "--no-deps"]
+    subprocess.run([*pip_install, "--requirement", lock], check=True)
+    projects = ["--editable", str(ROOT / "sdk"), "--editable", str(ROOT)]
+    subprocess.run([*pip_install, "--no-build-isolation", *projects], check=True)
+    stamp.write_text(wanted)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--dev", action="store_true", help="also install the development tools")
+    dev = parser.parse_args().dev
+    if sys.version_info < (3, 11):  # noqa: UP036 - runs before pip can check the version
+        sys.exit(f"Statehouse requires Python 3.11 or newer; {sys.executable} is older")
+    try:
+        install(dev=dev)
+    except subprocess.CalledProcessError:
+        sys.exit("could not set up .venv; see the output above")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,67 +1,63 @@
 #!/usr/bin/env python3
-"""Makes the descriptor set and the type stubs of proto/ from the .proto files.
+"""Generate the modules and type stubs in sdk/statehouse_proto from the .proto files in proto/.
 
-Run it after changing a .proto file and commit what it writes; CI runs it with --check, which writes
-nothing and fails when the committed files differ.
+Run it after changing a .proto file, and commit the result.
 """
 
-from __future__ import annotations
-
 import argparse
+import os
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent / "proto"
-OUTPUT = ROOT.parent / "sdk"
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from scripts.environment import install_tool, use_project_environment  # noqa: E402
+
+SOURCES = ROOT / "proto"
+OUTPUT = ROOT / "sdk"
+# Generated code needs a runtime at least as new as its compiler. This one is protobuf 5.29, the
+# oldest that we support. It requires protobuf<6, so it cannot be part of the development lock.
+PROTOC = "grpcio-tools==1.71.2"
 
 
-def generate(into: Path) -> list[Path]:
-    """Writes the outputs below `into`, and returns their paths relative to it."""
-    from google.protobuf import descriptor_pb2
-    from grpc_tools import protoc
-
-    sources = sorted(str(path.relative_to(ROOT)) for path in ROOT.rglob("*.proto"))
-    package = into / "statehouse_proto"
-    package.mkdir(parents=True, exist_ok=True)
-    binary = package / "descriptors.binpb"
-    # The plugin lies beside this interpreter, which need not be on PATH.
-    plugin = Path(sys.executable).with_name("protoc-gen-mypy")
-    arguments = [f"--descriptor_set_out={binary}", f"--mypy_out={into}"]
-    if plugin.exists():
-        arguments.append(f"--plugin=protoc-gen-mypy={plugin}")
-    paths = [f"--proto_path={ROOT}", f"--proto_path={_include()}"]
-    if protoc.main(["protoc", *paths, *arguments, *sources]) != 0:
-        raise SystemExit("protoc failed; its messages are above")
-    files = descriptor_pb2.FileDescriptorSet.FromString(binary.read_bytes())
-    binary.write_bytes(files.SerializeToString(deterministic=True))
-    return sorted(path.relative_to(into) for path in into.rglob("*") if path.is_file())
-
-
-def _include() -> str:
-    import grpc_tools
-
-    return str(Path(next(iter(grpc_tools.__path__))) / "_proto")
+def generate(output: Path) -> list[Path]:
+    """Run protoc, and return the generated files relative to `output`."""
+    sources = sorted(str(path.relative_to(SOURCES)) for path in SOURCES.rglob("*.proto"))
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={SOURCES}"]
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(install_tool(PROTOC, "--no-deps")),
+        # For protoc-gen-mypy, because the virtual environment may not be activated.
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()]),
+    }
+    command = [*protoc, f"--python_out={output}", f"--mypy_out=quiet:{output}", *sources]
+    if subprocess.run(command, env=environment, check=False).returncode != 0:
+        raise SystemExit("protoc failed; see its output above")
+    return sorted(path.relative_to(output) for path in output.rglob("*") if path.is_file())
 
 
 def main() -> int:
+    use_project_environment()
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="write nothing; exit 1 on drift")
+    parser.add_argument("--check", action="store_true", help="write nothing; exit 1 if outdated")
     check = parser.parse_args().check
     with tempfile.TemporaryDirectory() as scratch:
-        drifted = [
-            (path, (Path(scratch) / path).read_bytes())
-            for path in generate(Path(scratch))
-            if not (OUTPUT / path).exists()
-            or (OUTPUT / path).read_bytes() != (Path(scratch) / path).read_bytes()
-        ]
-    for path, content in drifted:
+        generated = {path: (scratch / path).read_bytes() for path in generate(Path(scratch))}
+    outdated = [
+        path
+        for path, content in generated.items()
+        if not (OUTPUT / path).exists() or (OUTPUT / path).read_bytes() != content
+    ]
+    for path in outdated:
         if check:
-            print(f"sdk/{path} is not what its .proto file gives: run scripts/generate_proto.py")
+            print(f"sdk/{path} is out of date: run scripts/generate_proto.py")
         else:
-            (OUTPUT / path).write_bytes(content)
+            (OUTPUT / path).write_bytes(generated[path])
             print(f"wrote sdk/{path}")
-    return 1 if check and drifted else 0
+    return 1 if check and outdated else 0
 
 
 if __name__ == "__main__":

@@ -1,16 +1,31 @@
-"""Make the server depend on the client of this clone; release builds pin its version instead."""
+"""Hatch hook that makes the server depend on the client in ./sdk and repeats the client's extras.
+
+A plain requirement would make pip look up `statehouse-client` on a package index, where this
+project does not own the name. Set STATEHOUSE_RELEASE=1 to build files for other machines: they
+require the client by version, and must be installed in one command with the client's wheel.
+"""
 
 import os
+import tomllib
 from pathlib import Path
 from typing import Any
 
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 
-class ClientDependency(MetadataHookInterface):  # type: ignore[misc]  # only a build has hatchling
+class ClientDependency(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
+        if Path(self.root, "PKG-INFO").exists():
+            return  # Building from an sdist: hatchling reuses the metadata recorded there.
         sdk = Path(self.root, "sdk")
-        is_local = sdk.is_dir() and not os.environ.get("STATEHOUSE_RELEASE")
-        source = f" @ {sdk.as_uri()}" if is_local else f"=={metadata['version']}"
-        client = f"statehouse-client[certs,console]{source}"
-        metadata["dependencies"] = [client, *self.config["dependencies"]]
+        client = tomllib.loads((sdk / "pyproject.toml").read_text("utf-8"))["project"]
+        is_release = os.environ.get("STATEHOUSE_RELEASE")
+        source = f"=={metadata['version']}" if is_release else f" @ {sdk.as_uri()}"
+        metadata["dependencies"] = [
+            f"{client['name']}[certs,console]{source}",
+            *self.config["dependencies"],
+        ]
+        metadata["optional-dependencies"] = {
+            **client["optional-dependencies"],
+            **self.config["optional-dependencies"],
+        }

@@ -1,39 +1,41 @@
 #!/usr/bin/env python3
-"""Writes deploy/requirements.lock: every package that a deployment installs, with its hashes.
+"""Pin all dependencies with uv, in deploy/requirements.lock and requirements-dev.lock.
 
-Run it after a change of the dependencies in pyproject.toml, or to take newer releases. It needs the
-program uv and the package index that uv is set to.
+Run it after changing the dependencies in either pyproject.toml. Existing pins are kept where
+possible. Arguments go to `uv pip compile`, for example --upgrade or --upgrade-package NAME.
+The files contain no index URLs, so they work with pip and with any mirror.
 """
-
-from __future__ import annotations
 
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-LOCK = ROOT / "deploy" / "requirements.lock"
+sys.path.insert(0, str(ROOT))
 
+from scripts.environment import use_project_environment  # noqa: E402
 
-def requirements() -> list[str]:
-    """What the product needs to run, and to be built without another download."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
-    return [*project["build-system"]["requires"], *project["project"]["dependencies"]]
+COMPILE = (
+    *("-m", "uv", "pip", "compile", "pyproject.toml", "--quiet", "--no-sources"),
+    *("--universal", "--python-version=3.11", "--no-annotate"),
+    *("--no-emit-package=statehouse-client", "--custom-compile-command=scripts/lock.py"),
+)
+DEPLOYMENT = ("--group=build", "--generate-hashes", "--output-file=deploy/requirements.lock")
+# The constraint makes the tests run against the versions that are deployed.
+DEVELOPMENT = (
+    "--group=dev",
+    "--constraints=deploy/requirements.lock",
+    "--output-file=requirements-dev.lock",
+)
 
 
 def main() -> int:
-    options = ["--generate-hashes", "--no-header", "--no-annotate", "--no-emit-index-url"]
-    done = subprocess.run(
-        ["uv", "pip", "compile", "-", *options, "--universal", "--python-version", "3.11"],
-        input="\n".join(requirements()),
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    if done.returncode == 0:
-        about = "# What a deployment installs. Made by scripts/lock.py.\n"
-        LOCK.write_text(about + done.stdout, "utf-8")
-    return done.returncode
+    use_project_environment()
+    for options in (DEPLOYMENT, DEVELOPMENT):
+        command = [sys.executable, *COMPILE, *options, *sys.argv[1:]]
+        if status := subprocess.run(command, cwd=ROOT, check=False).returncode:
+            return status
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,110 +1,126 @@
-"""Fixtures every test may use: real clusters on this machine, fresh names, a clean environment.
+"""Shared fixtures, and the assignment of tests to the tiers that scripts/test runs.
 
-Tests that only read and write share `cluster`; one that stops, kills or adds nodes starts its own
-with `fresh_cluster`. Both run real processes, as users do. This file also divides the suite into
-the parts that scripts/test runs at the same time or one after another.
+Tests that only read and write share `cluster`. A test that stops, kills or adds nodes starts its
+own with `fresh_cluster`. Both run real server processes.
 """
-
-from __future__ import annotations
 
 import itertools
 import os
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Protocol
 
 import pytest
 from statehouse.testing import LocalCluster
 
 from tests.helpers.seeds import configure_hypothesis
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+TESTS = Path(__file__).resolve().parent
 
-# Two clusters are shared: with one, its worker would be the last to end.
-SHARING = ("integration tests that share a cluster", "pages and programs that share a cluster")
+# Directories are relative to tests/. docs/testing.md describes the tiers.
+FAST_DIRECTORIES = ("unit/core", "unit/storage", "unit/rpc", "unit/node")
+CPU_BOUND_DIRECTORIES = ("oracle",)
+EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "life")
+EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
 
-PATIENT = "oracle"
-"""All tests in this folder are patient, marked or not."""
+# With a single shared cluster, its pytest-xdist worker would finish long after the others.
+SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs and examples")
 
-_numbers = itertools.count(1)
+_agent_numbers = itertools.count(1)
 
 configure_hypothesis()
 
 
 class StartCluster(Protocol):
-    """Starts a cluster that ends with the test; see `fresh_cluster`."""
+    """Starts a cluster that is stopped when the test ends; see `fresh_cluster`."""
 
     def __call__(self, *, nodes: int = 3) -> LocalCluster: ...
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--part",
-        choices=("alone", "patient", "together"),
-        help="only tests so marked, or only those marked neither alone nor patient (scripts/test)",
+        "--tier",
+        choices=("fast", "default", "extended"),
+        help="run one tier: default includes fast, and extended is every test not in default",
     )
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Two parts have few files: the others need not be imported for them."""
-    part = config.getoption("--part")
-    if part in (None, "together") or collection_path.suffix != ".py":
-        return None
-    if part == "patient" and collection_path.parent.name == PATIENT:
-        return None
-    return f"mark.{part}" not in collection_path.read_text("utf-8") or None
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # Tests leave transactions open on purpose; the test of this warning asks for it.
+    # Many tests leave transactions open on purpose. The test of this warning enables it again.
     config.addinivalue_line("filterwarnings", "ignore:.*was never committed:RuntimeWarning")
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save the fast tier the time of importing test modules that it does not run."""
+    if config.getoption("--tier") == "fast" and collection_path.is_file():
+        return not _is_in(collection_path, FAST_DIRECTORIES) or None
+    return None
+
+
+# Runs first, so that `-m` and pytest-xdist see the markers added here.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    part = config.getoption("--part")
-    if part is None:
+    for item in items:
+        if _is_in(item.path, CPU_BOUND_DIRECTORIES):
+            item.add_marker(pytest.mark.cpu_bound)
+    tier = config.getoption("--tier")
+    if tier is None:
         return
-    config.hook.pytest_deselected(items=[item for item in items if _part(item) != part])
-    items[:] = [item for item in items if _part(item) == part]
-    if part == "together":
-        for item in items:
-            if group := _group(item):
-                item.add_marker(pytest.mark.xdist_group(group))
-        # What takes long begins first, or it would be the last to end, with nothing beside it.
-        items.sort(key=lambda item: _group(item) not in ("", *SHARING))
+    config.hook.pytest_deselected(items=[item for item in items if tier not in _tiers(item)])
+    items[:] = [item for item in items if tier in _tiers(item)]
+    for item in items:
+        if group := _xdist_group(item):
+            item.add_marker(pytest.mark.xdist_group(group))
+    if hasattr(config, "workerinput"):
+        # Start the longest work first, so that no worker is left running alone at the end.
+        items.sort(key=lambda item: _xdist_group(item) not in ("", *SHARED_CLUSTER_GROUPS))
 
 
-def _part(item: pytest.Item) -> str:
-    if item.path.parent.name == PATIENT:
-        return "patient"
-    return next(
-        (part for part in ("alone", "patient") if item.get_closest_marker(part)), "together"
-    )
+def _tiers(item: pytest.Item) -> tuple[str, ...]:
+    """Return the tiers of a test. Every test is in exactly one of default and extended."""
+    is_long = any(map(item.get_closest_marker, EXTENDED_MARKERS))
+    if is_long or _is_in(item.path, EXTENDED_DIRECTORIES):
+        return ("default",) if item.get_closest_marker("essential") else ("extended",)
+    if _is_in(item.path, FAST_DIRECTORIES) and not _starts_cluster(item):
+        return ("fast", "default")
+    return ("default",)
 
 
-def _group(item: pytest.Item) -> str:
-    """Tests of one group run in one process, one by one, and share what is set up for them."""
+def _is_in(path: Path, directories: tuple[str, ...]) -> bool:
+    return any(path.is_relative_to(TESTS / directory) for directory in directories)
+
+
+def _starts_cluster(item: pytest.Item) -> bool:
+    return not {"cluster", "fresh_cluster"}.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+def _xdist_group(item: pytest.Item) -> str:
+    """Tests in one group run sequentially on one worker, and so share their fixtures."""
     if "cluster" in getattr(item, "fixturenames", ()):
-        return SHARING[0] if "integration" in item.path.parts else SHARING[1]
+        return SHARED_CLUSTER_GROUPS[0 if _is_in(item.path, ("integration",)) else 1]
     return "" if item.get_closest_marker("slow") else item.location[0]
 
 
 @pytest.fixture(autouse=True)
-def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
+def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("STATEHOUSE_")]:
         monkeypatch.delenv(name)
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes shared by many tests: read and write, but leave every node as it is."""
-    yield from _running(tmp_path_factory.mktemp("shared-cluster") / "nodes", 3)
+    """A three-node cluster shared by many tests, which must not stop or change its nodes."""
+    shared = LocalCluster(tmp_path_factory.mktemp("shared-cluster") / "nodes", nodes=3, base_port=0)
+    try:
+        shared.start()
+        yield shared
+    finally:
+        _stop(shared)
 
 
 @pytest.fixture
 def fresh_cluster(tmp_path: Path) -> Iterator[StartCluster]:
-    """A function that starts a cluster of this test's own, to be treated badly."""
+    """A function that starts a cluster for this test only, which may inject faults into it."""
     running: list[LocalCluster] = []
 
     def start(*, nodes: int = 3) -> LocalCluster:
@@ -115,26 +131,17 @@ def fresh_cluster(tmp_path: Path) -> Iterator[StartCluster]:
 
     yield start
     for started in running:
-        _end(started)
+        _stop(started)
 
 
 @pytest.fixture
 def agent_id() -> str:
-    """An agent no other test of this run uses, so that tests can share a cluster."""
-    return f"agent-{os.getpid()}-{next(_numbers)}"
+    """An agent ID that is unique in this run, so that tests can share a cluster."""
+    return f"agent-{os.getpid()}-{next(_agent_numbers)}"
 
 
-def _running(folder: Path, nodes: int) -> Iterator[LocalCluster]:
-    running = LocalCluster(folder, nodes=nodes, base_port=0)
-    try:
-        running.start()
-        yield running
-    finally:
-        _end(running)
-
-
-def _end(running: LocalCluster) -> None:
-    # The folder stays: pytest keeps those of the last runs, and a red test's logs are in it.
+def _stop(running: LocalCluster) -> None:
+    # Keep the directory: it has the node logs, and pytest deletes those of older runs.
     killed = running.stop(timeout_s=60)
     if killed:
-        raise RuntimeError(f"{', '.join(killed)} did not stop when asked; see {running.folder}")
+        raise RuntimeError(f"{', '.join(killed)} did not stop on SIGTERM; see {running.folder}")

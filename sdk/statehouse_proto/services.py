@@ -1,7 +1,6 @@
-"""What a service is on the wire: its methods, their message classes, whether they stream.
+"""The gRPC services as data: their methods, message classes and streaming modes.
 
-One description serves clients (callables on a channel) and servers (handlers), so neither needs
-generated stubs.
+Clients build their callables from this and servers their handlers, in place of generated stubs.
 """
 
 from __future__ import annotations
@@ -10,9 +9,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from google.protobuf import message_factory
+from google.protobuf import descriptor_pool, message_factory
 
-from statehouse_proto._loader import POOL
 from statehouse_proto.v1 import statehouse_pb2 as _v1
 from statehouse_proto.v2 import access_pb2 as _access
 from statehouse_proto.v2 import cluster_pb2 as _cluster
@@ -40,8 +38,8 @@ class Method:
 
 @cache
 def methods(service: str) -> dict[str, Method]:
-    """The methods of a service by name; KeyError for a service this package does not ship."""
-    descriptor = POOL.FindServiceByName(service)
+    """Return a service's methods by name. Raises KeyError for an unknown service."""
+    descriptor = descriptor_pool.Default().FindServiceByName(service)
     return {
         method.name: Method(
             name=method.name,

@@ -1,6 +1,6 @@
-"""How a number is written on the wire, for what is written there without message objects.
+"""Protobuf's base-128 varint encoding, for hot paths that serialize without message objects.
 
-Seven bits a byte, the lowest first, the highest bit of each byte saying that more follow.
+See https://protobuf.dev/programming-guides/encoding/#varints.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ def _varint(number: int) -> bytes:
     return bytes(encoded)
 
 
-# Lengths and versions are mostly small, and most of a moment is the same for minutes.
+# Lengths and versions are usually small, and a timestamp's high bits stay the same for minutes.
 _SMALL = tuple([_varint(number) for number in range(2048)])
-_of_high_bits = lru_cache(maxsize=64)(_varint)
+_cached_varint = lru_cache(maxsize=64)(_varint)
 
 
 def varint(number: int) -> bytes:
-    """A number from 0 to 2**64 - 1."""
+    """Encode an integer from 0 to 2**64 - 1."""
     if number < 2048:
         return _SMALL[number]
     if number < 1 << 14:
@@ -38,4 +38,4 @@ def varint(number: int) -> bytes:
         number >> 14 & 0x7F | 0x80,
         number >> 21 & 0x7F | 0x80,
     )
-    return bytes(low) + _of_high_bits(number >> 28)
+    return bytes(low) + _cached_varint(number >> 28)

@@ -27,7 +27,7 @@ def chaos(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.alone
+@pytest.mark.serial
 @pytest.mark.timeout(960)
 def test_what_was_promised_holds_under_every_kind_of_fault(tmp_path):
     enough = ("--faults-min", FAULTS_MIN, "--operations-min", OPERATIONS_MIN)
@@ -40,7 +40,7 @@ def test_what_was_promised_holds_under_every_kind_of_fault(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.alone
+@pytest.mark.serial
 @pytest.mark.timeout(960)
 def test_a_leader_that_answers_reads_without_asking_is_caught_by_both_checkers(tmp_path):
     # Of this seed the first four faults strike the leader, each for longer than an election takes:

@@ -71,7 +71,7 @@ def inside() -> None:
     assert heard_of(network, 1, 2) == 200, "healed is healed"
 
 
-@pytest.mark.alone
+@pytest.mark.serial
 @pytest.mark.timeout(120)
 def test_wires_are_cut_lossy_slow_and_healed_as_asked():
     needs(sandbox.missing())

@@ -33,7 +33,7 @@ def grown(tmp_path_factory):
     return clusters.grown(tmp_path_factory.mktemp("growth") / "nodes", EVENTS)
 
 
-@pytest.mark.alone
+@pytest.mark.serial
 def test_ten_times_the_history_costs_no_more(grown, tmp_path):
     small = clusters.grown(tmp_path / "small", SMALL)
     stores = [one.node(1).data / "state" for one in (small, grown)]
@@ -76,7 +76,7 @@ def test_many_commits_share_one_entry_and_one_sync(tmp_path):
     assert syncs <= entries
 
 
-@pytest.mark.alone
+@pytest.mark.serial
 def test_a_node_starts_soon_and_is_small(grown):
     try:
         told = starting.start(grown)
@@ -85,7 +85,7 @@ def test_a_node_starts_soon_and_is_small(grown):
     assert list(bounds.start(told)) == []
 
 
-@pytest.mark.alone
+@pytest.mark.serial
 def test_new_members_catch_up_by_snapshot_and_a_replay_leaves_room_for_commits(grown):
     with clusters.running(grown):
         with StallDetector(grown.folder) as joining:

@@ -76,7 +76,7 @@ def test_random_kills_lose_and_double_nothing(fresh_cluster: StartCluster, seed:
 
 
 @pytest.mark.slow
-@pytest.mark.alone
+@pytest.mark.serial
 @pytest.mark.timeout(300)
 def test_a_waiting_client_commits_soon_after_the_leader_dies(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)

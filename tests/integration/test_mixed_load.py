@@ -11,7 +11,7 @@ from tests.helpers.stalls import measured
 
 
 @pytest.mark.slow
-@pytest.mark.alone
+@pytest.mark.serial
 def test_readers_writers_and_followers_leave_each_other_a_share_and_see_no_error(fresh_cluster):
     cluster = fresh_cluster(nodes=3)
     fill(cluster.endpoints, long=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import runpy
 import shutil
 import subprocess
 import sys
@@ -46,10 +45,9 @@ def test_it_holds_on_a_fresh_checkout_and_leaves_nothing_behind(tmp_path):
     # Programs beside the checkout import the package, not the folder.
     beside = [checkout / ".venv" / "bin" / "python", "-c", "from statehouse import Statehouse"]
     subprocess.run(beside, cwd=tmp_path, check=True)
-    # What it has installed is there the next time: nothing is run for it.
-    again = runpy.run_path(str(quickstart))["install"]
-    again.__globals__["run"] = pytest.fail
-    again()
+    # A second run installs nothing.
+    install = [sys.executable, checkout / "scripts" / "environment.py"]
+    assert subprocess.run(install, capture_output=True, check=True).stdout == b""
 
 
 def _files(checkout: Path) -> set[str]:

@@ -15,7 +15,7 @@ CONSENSUS = ROOT / "cluster" / "statehouse_cluster"
 ONLY_WORDS = {"__init__.py", "interfaces.py"}
 """Files without code that could run."""
 
-pytestmark = pytest.mark.patient
+pytestmark = pytest.mark.cpu_bound
 
 
 def test_the_simulation_replaces_what_the_list_says_and_no_more():

@@ -16,7 +16,7 @@ from tests.simulation.scripted import SCRIPTS, played
 
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = [pytest.mark.patient, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(900)]
 
 SEEDED = {seed.mutant: seed.number for seed in known_seeds() if seed.mutant}
 

@@ -40,7 +40,7 @@ OPERATIONS_MIN = 30_000
 FAULTS_MIN = 5_000
 PATIENCE_S = 1800
 
-pytestmark = [pytest.mark.patient, pytest.mark.timeout(PATIENCE_S)]
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(PATIENCE_S)]
 
 
 def simulate(*arguments, timeout=600, **environment):

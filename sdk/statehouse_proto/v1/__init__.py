@@ -1,1 +1,1 @@
-"""The public v1 protocol, kept for its published client."""
+"""The v1 protocol, kept for compatibility with the published v1 client."""

@@ -1,1 +1,1 @@
-"""The native protocol: state and cluster services."""
+"""The current protocol: the state, history, cluster and access services."""

@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
-import tomllib
 from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
+import yaml
 from click.testing import CliRunner
-from packaging.requirements import Requirement
 from statehouse.cli.main import cli
 from statehouse_server import cli as commands
 from statehouse_server import config
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CLIENT_VARIABLES = {"STATEHOUSE_CREDENTIALS"}
-
-
-@pytest.fixture(scope="module")
-def yaml():
-    try:
-        import yaml
-    except ImportError:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("PyYAML is not installed")
-    return yaml
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +26,7 @@ def image() -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def compose(yaml) -> list[dict[str, str]]:
+def compose() -> list[dict[str, str]]:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     del services["secure"]
     assert all(name == one["environment"]["STATEHOUSE_NAME"] for name, one in services.items())
@@ -45,7 +34,7 @@ def compose(yaml) -> list[dict[str, str]]:
 
 
 @pytest.fixture(scope="module")
-def stateful_set(yaml):
+def stateful_set():
     documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     return {document["kind"]: document for document in documents}["StatefulSet"]["spec"]
 
@@ -110,17 +99,6 @@ def test_the_command_in_the_file_makes_the_certificates_of_its_nodes(
     }
     files = ("ca.crt", "node.crt", "node.key")
     assert mounted == {f"statehouse-{number}/{file}" for number in range(3) for file in files}
-
-
-def test_the_lock_fits_what_the_product_needs():
-    project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text())
-    lock = (DEPLOY / "requirements.lock").read_text()
-    locked = dict(re.findall(r"^([\w.-]+)==([\w.]+)", lock, re.MULTILINE))
-    for text in [*project["build-system"]["requires"], *project["project"]["dependencies"]]:
-        needed = Requirement(text)
-        assert needed.specifier.contains(locked[needed.name]), f"run scripts/lock.py: {text}"
-    assert "://" not in lock
-    assert lock.count("==") <= lock.count("--hash=sha256:")
 
 
 def test_no_probe_ends_a_node_that_waits_for_others(stateful_set, kubernetes):

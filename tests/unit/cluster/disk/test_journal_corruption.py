@@ -15,7 +15,7 @@ from statehouse_cluster.disk.segment import parse_segment_name
 
 from tests.simulation.files import SECTOR_BYTES, SimulatedFiles
 
-pytestmark = pytest.mark.patient
+pytestmark = pytest.mark.cpu_bound
 
 DIRECTORY = Path("/disk/journal")
 ZEROS = bytes(3 * SECTOR_BYTES)

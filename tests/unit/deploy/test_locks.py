@@ -1,0 +1,68 @@
+"""The lock files satisfy both pyproject.toml files, agree with each other, and name no index."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[3]
+SERVER = tomllib.loads((ROOT / "pyproject.toml").read_text())
+CLIENT = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())
+DEPLOYMENT_LOCK = (ROOT / "deploy/requirements.lock").read_text()
+DEVELOPMENT_LOCK = (ROOT / "requirements-dev.lock").read_text()
+FRAMEWORKS = (ROOT / "tests/frameworks/requirements.txt").read_text()
+EXTRAS = CLIENT["project"]["optional-dependencies"]
+
+RUNTIME = [
+    *SERVER["build-system"]["requires"],
+    *CLIENT["build-system"]["requires"],
+    *SERVER["tool"]["hatch"]["metadata"]["hooks"]["custom"]["dependencies"],
+    *CLIENT["project"]["dependencies"],
+    *EXTRAS["certs"],
+    *EXTRAS["console"],
+]
+DEVELOPMENT = [
+    entry
+    for group in SERVER["dependency-groups"].values()
+    for entry in group
+    if isinstance(entry, str)
+]
+OPTIONAL = [requirement for extra in EXTRAS.values() for requirement in extra]
+
+
+def pins(lock: str) -> dict[str, str]:
+    return dict(re.findall(r"^([\w.-]+)(?:\[.*\])?==([\w.]+)", lock, re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    ("lock", "requirements"),
+    [
+        (DEPLOYMENT_LOCK, RUNTIME),
+        (DEVELOPMENT_LOCK, DEVELOPMENT),
+        (DEVELOPMENT_LOCK + FRAMEWORKS, OPTIONAL),
+    ],
+    ids=["deployment", "development", "extras"],
+)
+def test_pins_satisfy_requirements(lock, requirements):
+    for requirement in map(Requirement, requirements):
+        version = pins(lock).get(canonicalize_name(requirement.name))
+        assert version, f"{requirement} is not pinned: run scripts/lock.py"
+        assert version in requirement.specifier, f"{requirement} is pinned to {version}"
+
+
+def test_development_uses_the_deployed_versions():
+    assert pins(DEPLOYMENT_LOCK).items() <= pins(DEVELOPMENT_LOCK).items()
+
+
+def test_locks_name_neither_an_index_nor_our_distributions():
+    for lock in (DEPLOYMENT_LOCK, DEVELOPMENT_LOCK):
+        assert "://" not in lock
+        assert "statehouse" not in lock
+
+
+def test_every_deployed_package_has_a_hash():
+    hashed = re.findall(r"^([\w.-]+)==.*\n +--hash=sha256:", DEPLOYMENT_LOCK, re.MULTILINE)
+    assert set(hashed) == set(pins(DEPLOYMENT_LOCK))
