@@ -106,9 +106,9 @@ class _ThreadCopier:
         values = {name: value for name, (_, value) in channels.items()}
         is_equal = record.value | {"values": {}} == checkpoint.record(_CODEC, {})
         if not is_equal or values != checkpoint.content["channel_values"]:
+            advice = "; to replace it, delete the thread there and import again"
             raise ValueError(
-                "Statehouse has it with different bytes; to replace it, delete the thread there"
-                " and import again"
+                f"Statehouse has it with different bytes{'' if self._is_continued else advice}"
             )
         return True
 
