@@ -11,6 +11,8 @@ from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
 EXPECTED = expected("engine")
+# The one intended difference: a fork's replay now has its parent's two erasures as well.
+EXPECTED["answers"]["support-copy"]["events"] += EXPECTED["answers"]["support"]["events"][-3:-1]
 
 
 @pytest.mark.parametrize("source", ["data directory", "backup"])

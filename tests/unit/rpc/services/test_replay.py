@@ -279,7 +279,7 @@ def test_a_follower_that_began_before_a_fork_gets_what_the_fork_inherits(
                 while 6 not in found:
                     message = await stream.read()
                     found += [event.commit_ts for event in message.events]
-                assert found == [*range(after, 3), 6]
+                assert found == [*range(after, 3), 5, 6]  # 5 is the mark of the fork
                 stream.cancel()
 
     run(scenario)
