@@ -273,14 +273,19 @@ def make_trimmed_history(folder, random):
     expected = {}
     for client in range(2, 70):
         head = store.store.head.commit_ts
-        operation = random.choices(
-            [random_operation(random, head), create("k", agent=random.choice("abc"))], (9, 1)
-        )[0]
-        if random.random() < 0.1:
-            operation = mark(marks.Removal(), agent=random.choice("abc"))
-        elif client < 30 and random.random() < 0.05:
-            operation = mark(marks.Erasure("k"), agent=random.choice("abc"))
-        command = Writer(client).submit(operation, born_at=head)
+        agent = random.choice("abc")
+        removal, erasure = mark(marks.Removal(), agent=agent), mark(marks.Erasure(), agent=agent)
+        choices = [
+            [random_operation(random, head)],
+            [create("k", agent=agent)],
+            [removal],
+            [mark(marks.Erasure("k"), agent=agent)],
+            [erasure, removal],
+        ]
+        # No point before an erasure can be restored, so they come early.
+        early = client < 40
+        (operations,) = random.choices(choices, (16, 2, 2, early, early))
+        command = Writer(client).submit(*operations, born_at=head)
         if random.random() < 0.1:
             with store.view() as view:
                 command = ended(view, random)
