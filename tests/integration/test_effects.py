@@ -160,6 +160,11 @@ def reuse_for_fork(client, agent_id, start):
     client.fork(f"{agent_id}-template", agent_id)
 
 
+def reuse_for_fork_twice(client, agent_id, start):
+    reuse_for_fork(client, agent_id, start)
+    reuse_for_fork(client, agent_id, start)
+
+
 def remove(client, agent_id, start):
     client.remove_agent(agent_id)
 
@@ -176,7 +181,9 @@ def erase(client, agent_id, start):
     client.erase(agent_id, everything=True, wait_s=0)
 
 
-@pytest.mark.parametrize("change", [remove, reuse_for_fork, roll_back, revert])
+@pytest.mark.parametrize(
+    "change", [remove, reuse_for_fork, reuse_for_fork_twice, roll_back, revert]
+)
 def test_finished_effect_is_not_repeated_and_new_ones_run(client, agent_id, change):
     bank = Bank()
     start = client.put(agent_id, "plan", 1)
@@ -273,6 +280,34 @@ def test_merge_of_an_unfinished_attempt_does_not_reopen_the_effect(client, agent
     client.effect(agent_id, "r", "charge", bank.charge)
     client.merge(fork, agent_id, choose="source")
     assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
+
+
+def test_inherited_attempt_does_not_reopen_the_effect_of_a_reused_name(client, agent_id):
+    client.effect(agent_id, "r", "charge", lambda: "first")
+    interrupt(client, f"{agent_id}-template")
+    reuse_for_fork(client, agent_id, 0)
+    assert client.effect(agent_id, "r", "charge", lambda: "second", unknown="again") == "first"
+
+
+@pytest.mark.parametrize("outcome", [{"result": "the fork's"}, {"error": "declined"}])
+def test_merged_outcome_does_not_replace_the_agents_own_result(client, agent_id, outcome):
+    fork = f"{agent_id}-fork"
+    client.put(agent_id, "plan", 1)
+    client.fork(agent_id, fork)
+    interrupt(client, fork)
+    client.end_effect(fork, *client.unknown_effects(fork), **outcome)
+    client.effect(agent_id, "r", "charge", lambda: "own")
+    client.merge(fork, agent_id, choose="source")
+    assert client.effect(agent_id, "r", "charge", lambda: "second") == "own"
+
+
+@pytest.mark.parametrize("unknown", ["never", False])
+def test_invalid_unknown_does_not_repeat_the_action(client, agent_id, unknown):
+    bank = Bank()
+    interrupt(client, agent_id)
+    with pytest.raises(InvalidRequestError, match="unknown="):
+        client.effect(agent_id, "r", "charge", bank.charge, unknown=unknown)
+    assert bank.charges == []
 
 
 def test_end_effect_does_not_overwrite_an_outcome(client, agent_id):

@@ -13,10 +13,11 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from statehouse_proto.v2 import history_pb2 as wire
+
 from statehouse_sdk import values
-from statehouse_sdk.calls import leases
+from statehouse_sdk.calls import leases, reads
 from statehouse_sdk.errors import (
-    AgentNotFoundError,
     ConflictError,
     EffectFailedError,
     EffectUnknownError,
@@ -24,6 +25,7 @@ from statehouse_sdk.errors import (
     StatehouseError,
 )
 from statehouse_sdk.models.effects import BEGUN, DONE, FAILED, LOST, Effect, EffectContext
+from statehouse_sdk.models.history import Lineage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from statehouse_sdk.client._sync.client import Statehouse
     from statehouse_sdk.models.history import KeyVersion
     from statehouse_sdk.models.leases import HeldLease
+    from statehouse_sdk.models.state import StateResult
 
     Action = Callable[[], Any] | Callable[[EffectContext], Any]
     Unknown = Literal["again"] | Action | None
@@ -82,7 +85,7 @@ class Effects:
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectUnknownError: The outcome is not on record; settle it with `end_effect`.
-            InvalidRequestError: The effect was begun with other arguments.
+            InvalidRequestError: The effect was begun with other arguments, or `unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
         """
@@ -94,7 +97,8 @@ class Effects:
     ) -> list[Effect]:
         """Lists the effects that began, have no outcome, and are not being attempted now.
 
-        Reads the agent's events since it was last removed. Erased effects are not listed.
+        Reads the agent's events, so its cost grows with the agent's history, also with `run_id`.
+        Erased effects are not listed.
         """
         client = cast("Statehouse", self)
         prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).place
@@ -160,9 +164,12 @@ class EffectStore:
         ttl: float,
     ) -> Any:
         """Runs the action unless the effect has ended; returns its result."""
+        if not (unknown is None or unknown == "again" or callable(unknown)):
+            raise InvalidRequestError(f'unknown={unknown!r}: it takes None, "again" or a function')
         effect = effect.in_agent(self._namespace, self._agent_id)
         record = self._client.get_state(self._agent_id, effect.place, self._namespace)
-        if record.exists and (known := Effect.of(record)).has_ended:
+        known = self._resolve(effect, record) if record.exists else None
+        if known is not None and known.has_ended:
             _check_arguments(known, effect)
             return _outcome_of(known)
         lease = self._client.lease(self._agent_id, effect.place, ttl, namespace=self._namespace)
@@ -186,17 +193,26 @@ class EffectStore:
     def find(self, effect: Effect) -> tuple[Effect | None, int]:
         """Returns what is known of the effect (None: it never began), and as of which commit_ts."""
         record = self._client.get_state(self._agent_id, effect.place, self._namespace)
+        return self._resolve(effect, record), record.served_at
+
+    def _resolve(self, effect: Effect, record: StateResult) -> Effect | None:
         if not record.commit_ts:
-            return None, record.served_at
-        if record.exists and (known := Effect.of(record)).has_ended:
-            return known, record.served_at
-        found = self._search_history(effect, record.served_at)
-        if found is None:
-            found = self._search_before_fork(effect)
-        return found, record.served_at
+            return None
+        if record.exists and (known := Effect.of(record)).state == DONE:
+            # Any other outcome may be a fork's, which a merge wrote over this agent's own.
+            own = effect.in_agent(self._namespace, self._agent_id)
+            if known.idempotency_key == own.idempotency_key:
+                return known
+        found, end_ts = None, record.served_at
+        while end_ts:
+            found = _prevailing(self._search_history(effect, end_ts), found)
+            if found is not None and found.state == DONE:
+                break
+            end_ts = self._end_of_hidden_past(end_ts)
+        return found
 
     def _search_history(self, effect: Effect, end_ts: int) -> Effect | None:
-        begun = None
+        found = None
         versions = self._client.history(
             self._agent_id,
             effect.place,
@@ -207,26 +223,28 @@ class EffectStore:
         with closing(cast("Generator[KeyVersion, None]", versions)) as newest_first:
             for version in newest_first:
                 if version.erased or version.trimmed:
-                    return replace(effect, state=LOST, commit_ts=version.commit_ts)
+                    lost = replace(effect, state=LOST, commit_ts=version.commit_ts)
+                    return _prevailing(lost, found)
                 if not version.exists:
                     continue
-                known = Effect.of(version)
-                if known.has_ended:
+                known, is_attempt = Effect.of(version), _STATE in version.metadata.extra
+                if is_attempt and known.state == DONE:
                     return known
-                begun = begun or known
-                if _STATE in version.metadata.extra:
+                found = _prevailing(known, found)
+                if is_attempt:
                     break  # That attempt had searched everything before it.
-        return begun
+        return found
 
-    def _search_before_fork(self, effect: Effect) -> Effect | None:
-        """A name that was reused for a fork shows its parent's history, and not its own past."""
-        try:
-            lineage = self._client.lineage(self._agent_id, namespace=self._namespace)
-        except AgentNotFoundError:
-            return None
-        if not (lineage.ancestry and lineage.removed_at):
-            return None
-        return self._search_history(effect, lineage.removed_at - 1)
+    def _end_of_hidden_past(self, at: int) -> int:
+        """Returns the last commit_ts of the name's past that `history` omits at `at`, or 0.
+
+        A name that was reused for a fork shows its parent's history, and not its own past.
+        """
+        request = self._client._request(
+            wire.LineageRequest, self._namespace, agent_id=self._agent_id, at=at
+        )
+        lineage = self._client._session.run(reads.model, request, Lineage)
+        return lineage.removed_at - 1 if lineage.ancestry and lineage.removed_at else 0
 
     def _attempt(
         self,
@@ -295,6 +313,13 @@ class EffectStore:
                 "again to read its current state",
                 effect,
             ) from error
+
+
+def _prevailing(earlier: Effect | None, later: Effect | None) -> Effect | None:
+    """Returns the record that says more about what happened; of equal ones, the later."""
+    ranks = (BEGUN, LOST, FAILED, DONE)
+    records = [record for record in (later, earlier) if record is not None]
+    return max(records, key=lambda record: ranks.index(record.state), default=None)
 
 
 def _check_arguments(known: Effect, effect: Effect) -> None:
