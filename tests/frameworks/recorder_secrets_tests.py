@@ -3,12 +3,22 @@
 import json
 from contextlib import suppress
 from decimal import Decimal
+from unittest.mock import Mock
 from uuid import uuid4
 
 import httpx
 import pydantic
 import pytest
-from statehouse_integrations.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
+from statehouse_integrations.recorder import (
+    DivergenceError,
+    Run,
+    digests,
+    fork,
+    record,
+    replay,
+    tool,
+    wrap,
+)
 
 PASSWORD = "Q~Z"
 
@@ -106,3 +116,31 @@ def test_pydantic_models_differ_in_masked_and_excluded_fields(statehouse, name, 
         assert check(Order()) == "1"
     with pytest.raises(DivergenceError), replay(run):
         check(Order(**change))
+
+
+def test_resumed_run_is_not_served_a_masked_secret(statehouse, name):
+    order = tool(lambda: Order(pin="~2"), load=Order.model_validate)
+    with suppress(TimeoutError), record(name, "run", client=statehouse):
+        order()
+        raise TimeoutError
+    with record(name, "run", client=statehouse):
+        assert order().pin.get_secret_value() == "~2"
+
+
+def test_text_that_looks_like_a_placeholder_does_not_stop_a_recording(statehouse, name):
+    with record(name, "run", client=statehouse):
+        assert tool(lambda text: len(text))("<redacted:abcdefghijklmn>") == 25
+
+
+class Line(pydantic.BaseModel):
+    number: int
+    note: str = pydantic.Field("", exclude=True)
+
+
+def test_list_of_models_costs_one_slow_digest(statehouse, name, monkeypatch):
+    scrypt = Mock(wraps=digests.scrypt)
+    monkeypatch.setattr(digests, "scrypt", scrypt)
+    reverse = tool(lambda lines: lines[::-1])
+    with record(name, "run", client=statehouse):
+        reverse([Line(number=number) for number in range(5)])
+    assert scrypt.call_count == 1

@@ -42,14 +42,17 @@ class Encoder:
     Attributes:
         types: By path, the type of each value that is not JSON itself.
         opaque: By path, the type of each value that could not be represented.
-        has_placeholder: Whether a value was itself the placeholder of a secret.
+        placeholders: Those that the values already contained.
+        has_secret: Whether a value of a secret type, such as SecretStr, was masked.
     """
 
     def __init__(self, digests: Digests) -> None:
         self._digests = digests
         self.types: dict[str, str] = {}
         self.opaque: dict[str, str] = {}
-        self.has_placeholder = False
+        self.placeholders: set[str] = set()
+        self.has_secret = False
+        self._unserialized: list[Any] = []
 
     def encode(self, value: Any, path: str) -> Any:
         """Returns the value as JSON. Never raises: recording must not break the application."""
@@ -59,9 +62,27 @@ class Encoder:
         except Exception:  # It contains itself, or its own code fails.
             return self._opaque(value, path)
         self.types |= inner.types
-        self.opaque |= inner.opaque
-        self.has_placeholder |= inner.has_placeholder
+        self._include(inner)
         return encoded
+
+    def encode_argument(self, value: Any, path: str) -> Any:
+        """As `encode`, and adds a digest of what its Pydantic models do not serialize to `types`.
+
+        One digest covers the whole argument, because each takes tens of milliseconds.
+        """
+        encoded = self.encode(value, path)
+        if self._unserialized:
+            hide = self._digests.placeholder
+            digest = hide(without_credentials(self._unserialized, hide))
+            self.types[path] = f"{type(value).__qualname__} {digest}"
+            self._unserialized = []
+        return encoded
+
+    def _include(self, inner: Encoder) -> None:
+        self.opaque |= inner.opaque
+        self.placeholders |= inner.placeholders
+        self.has_secret |= inner.has_secret
+        self._unserialized += inner._unserialized
 
     def _encode(self, value: Any, path: str) -> Any:
         if type(value) not in _JSON_TYPES:
@@ -74,8 +95,8 @@ class Encoder:
         if isinstance(value, float) and not math.isfinite(value):
             self.types[path] = "float"
             return str(value)
-        if isinstance(value, str) and PLACEHOLDER.search(value):
-            self.has_placeholder = True
+        if isinstance(value, str):
+            self.placeholders.update(PLACEHOLDER.findall(value))
         if value is None or isinstance(value, str | int | float):
             return value
         if isinstance(value, Mapping):
@@ -96,6 +117,7 @@ class Encoder:
         if isinstance(value, _TEXT_SCALARS) or kind.__module__.startswith(_PYDANTIC_URL_MODULES):
             return str(value)
         if hasattr(kind, "get_secret_value"):
+            self.has_secret = True
             return self._digests.placeholder(self._encode(value.get_secret_value(), path))
         if hasattr(kind, "model_dump"):
             return self._model(value, path)
@@ -125,13 +147,11 @@ class Encoder:
         private = getattr(model, "__pydantic_private__", None) or {}
         inner = Encoder(self._digests)
         fields = inner._encode({**vars(model), **extra, **private}, path)
-        self.opaque |= inner.opaque
-        self.has_placeholder |= inner.has_placeholder
+        self._include(inner)
         if fields == dumped:
             self.types |= inner.types
         else:
-            hide = self._digests.placeholder
-            self.types[path] += " " + hide([without_credentials(fields, hide), inner.types])
+            self._unserialized.append([path, fields, sorted(inner.types.items())])
         return dumped
 
     def _opaque(self, value: Any, path: str) -> str:

@@ -187,29 +187,29 @@ class _Tool:
         return str(getattr(self.inner, "__name__", type(self.inner).__name__))
 
     def ask(self, recorder: Recorder, args: Any, named: Any) -> Call | Asked:
-        question, lacks_secret = self.question(args, named, recorder.digests)
+        question, placeholders = self.question(args, named, recorder.digests)
 
         def as_format_1() -> Question:
             return format1.tool_question(self.name, _bound(self.function, args, named))
 
-        return recorder.ask(question, as_format_1, lacks_secret=lacks_secret)
+        return recorder.ask(question, as_format_1, placeholders=placeholders)
 
-    def question(self, args: Any, named: Any, digests: Digests) -> tuple[Question, bool]:
-        """Returns the call, and whether it was given a placeholder instead of a secret."""
+    def question(self, args: Any, named: Any, digests: Digests) -> tuple[Question, set[str]]:
+        """Returns the call, and the placeholders of secrets among its arguments."""
         function = self.function
         while isinstance(function, partial):
             args, named = (*function.args, *args), function.keywords | named
             function = function.func
         encoder = Encoder(digests)
         arguments = {
-            name: encoder.encode(value, f"arguments.{name}")
+            name: encoder.encode_argument(value, f"arguments.{name}")
             for name, value in _bound(function, args, named).items()
             if name not in self.ignore
         }
         request = {"arguments": without_credentials(arguments, digests.placeholder)}
         annotations = {TYPES: encoder.types, OPAQUE: encoder.opaque}
         request |= {name: paths for name, paths in annotations.items() if paths}
-        return Question(TOOL, self.name, request), encoder.has_placeholder
+        return Question(TOOL, self.name, request), encoder.placeholders
 
     def response(self, asked: Asked, result: Any) -> dict[str, Any]:
         encoder = Encoder(asked.recorder.digests)
@@ -218,8 +218,8 @@ class _Tool:
             LOG.warning(
                 "%s gave %.100r: a replay gives %.100r; see load=", self.name, result, stored
             )
-            if encoder.opaque:
-                asked.note(incomplete=True)
+        if encoder.has_secret or (encoder.opaque and self.load is None):
+            asked.note(incomplete=True)
         return {"result": stored}
 
     def recorded(self, call: Call) -> Any:

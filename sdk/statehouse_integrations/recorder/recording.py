@@ -29,7 +29,7 @@ from statehouse_integrations.recorder.calls import (
     Call,
     Question,
 )
-from statehouse_integrations.recorder.digests import Digests, new_salt
+from statehouse_integrations.recorder.digests import PLACEHOLDER, Digests, new_salt
 from statehouse_integrations.recorder.prices import cost_of, totals_with
 from statehouse_integrations.recorder.redaction import Redaction, described
 from statehouse_integrations.recorder.requests import Conversations
@@ -110,6 +110,8 @@ class Recorder:
         self._redaction = Redaction(redact)
         self._served = served
         self._earlier = earlier
+        incomplete = [call for call in (*tape.left, *earlier) if "incomplete" in call.about]
+        self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
         self._conversations = Conversations()
         self._lines: dict[tuple[int, int], int] = {}
         self._lock = threading.Lock()
@@ -135,7 +137,7 @@ class Recorder:
         as_format_1: Callable[[], Question],
         retry: int = 0,
         *,
-        lacks_secret: bool = False,
+        placeholders: Collection[str] = (),
     ) -> Call | Asked:
         """Returns the recorded answer, or the call to be made now.
 
@@ -143,14 +145,15 @@ class Recorder:
             question: What is asked, without credentials.
             as_format_1: Builds the same question as earlier releases stored it.
             retry: How often the provider's library has asked it before.
-            lacks_secret: An argument is a placeholder, so the call must not really be made.
+            placeholders: Those among the arguments. If one stands for a secret in a recorded
+                response, the call must not really be made.
         """
         question = self._redacted(question)
         format_1 = self._format_1(question, as_format_1()) if self._tape.has_format_1 else None
         with self._lock:
             if call := self._recorded(question, retry, format_1):
                 return call
-            if lacks_secret:
+            if not self._withheld.isdisjoint(placeholders):
                 self._divergence = DivergenceError(
                     f"{question} was not called: the model passed it a secret that is not recorded."
                     " Serve this tool from the record, or fork at the model's call before it",
