@@ -3,12 +3,15 @@
 The copy is a checkpoint: mostly links to tables of the database, which never change. Nobody waits
 for it, and it costs no room but that of tables which the database drops meanwhile. So it also
 works on a full node, where reclaiming.py aborts it before those tables use up the reserve.
+An erasure waits for the copies that may hold its values, and aborts only those that have stalled.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
+import time
 from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
@@ -34,6 +37,8 @@ _log = Log("backup")
 
 _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
+_STALLED_S: Final = 60.0
+"""The modification time of a copy's directory says when it was last read."""
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """The end of a table holds its properties, among them who made it and its number there."""
 _TABLE: Final = ".sst"
@@ -87,6 +92,15 @@ def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
             _remove_tree(directory)
 
 
+def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
+    """Aborts the backups among these copies that nobody has read for a while."""
+    for directory in copies:
+        with suppress(FileNotFoundError):  # It has ended, or is still being made.
+            # Either direction, so that a clock that was set back delays nothing.
+            if abs(time.time() - directory.stat().st_mtime) > _STALLED_S:
+                remove_copies(settings, [directory])
+
+
 def remove_copies_that_use_space(settings: ClusterSettings) -> None:
     """Aborts the backups that keep tables which the database has dropped."""
     for directory in list_copies(settings):
@@ -135,11 +149,12 @@ def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
             with path.open("rb") as file:
                 file.seek(offset)
                 piece = file.read(piece_bytes)
+            os.utime(path.parent)
         except FileNotFoundError:
             raise Failure(
                 Reason.NOT_READY,
-                "the copy was aborted, because values were erased or the node's disk was about to "
-                "fill up; copy the state again",
+                "the copy was aborted, because it had stalled while an erasure waited for it, or "
+                "the node's disk was about to fill up; copy the state again",
             ) from None
         if len(piece) < piece_bytes:
             raise OSError(f"{path} ends before byte {size_bytes}")

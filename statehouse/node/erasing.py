@@ -1,13 +1,13 @@
 """Completes erasures, and removes the erased values from every file of this node.
 
 The leader proposes the steps of an erasure until all are done. Then each node compacts the key
-ranges that held the values, drops its snapshots and the copies for backups, and truncates its
-journal, even if a follower must then fetch the whole state. It confirms the erasure
+ranges that held the values, drops its snapshots, and truncates its journal. It confirms the erasure
 (`erased_through`) only once it has seen each of the old files disappear. Until then a restart
 repeats all of this.
 
-A long read can keep old files on the disk. That delays confirmations and nothing else: the steps
-run in a task of their own, and later erasures are compacted meanwhile.
+A long read keeps old files on the disk. So do a backup and a follower that catches up, unless they
+stall. That delays confirmations and nothing else: the steps run in a task of their own, and later
+erasures are compacted meanwhile.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from statehouse.core.errors import Failure
 from statehouse.core.model import Submission
 from statehouse.logs import Log
-from statehouse.node.copying import list_copies, remove_copies
+from statehouse.node.copying import list_copies, remove_copies_that_use_space, remove_stalled_copies
 from statehouse.node.waiting import call_in_thread
 from statehouse.storage.compaction import CompactionError, NotEnoughSpaceError
 
@@ -74,6 +74,8 @@ class Erasing:
         """In commit order, all of the same database."""
         self._forgotten_index = -1
         """The journal is to be truncated through this entry."""
+        self._stepped_index = -1
+        """The `_forgotten_index` when the last successful step began."""
         self._warn_at_s = 0.0
 
     async def propose_steps(self) -> None:
@@ -83,15 +85,18 @@ class Erasing:
                 # To be woken by each commit would cost every node a change of thread for it.
                 await asyncio.sleep(_PAUSE_S)
                 continue
+            forgotten_index = self._forgotten_index
             try:
                 await self._node.commit(_NOTHING)
             except Failure:
                 await asyncio.sleep(_PAUSE_S)
+            else:
+                self._stepped_index = forgotten_index
 
     def _must_step(self) -> bool:
         # The journal can only start after an entry once a later one is applied.
-        is_in_journal = self._consensus.status().log_first_index <= self._forgotten_index
-        return (self._store.head.erasures > 0 or is_in_journal) and self._node.leads()
+        needs_entry = self._stepped_index < self._forgotten_index
+        return (self._store.head.erasures > 0 or needs_entry) and self._node.leads()
 
     async def clear_disk(self) -> None:
         """Runs until cancelled."""
@@ -129,27 +134,26 @@ class Erasing:
         try:
             files = self._store.compact_erased(after)
         except NotEnoughSpaceError:
-            # They have to go anyway, and may take the space that is missing.
+            # They may take the space that is missing.
+            remove_copies_that_use_space(self._settings)
             if index > self._forgotten_index:
-                self._drop_copies_and_journal(index)
+                self._forget_log(index)
             raise
-        copies = self._drop_copies_and_journal(index)
+        copies = list_copies(self._settings)
+        self._forget_log(index)
         self._unconfirmed.append(
             _Unconfirmed(commit_ts, index, database, files, copies, time.monotonic())
         )
         _log.info("Erased values are being cleared from this disk", commit_ts=commit_ts)
 
-    def _drop_copies_and_journal(self, index: int) -> set[Path]:
-        """Starts to remove them; returns the copies of the database that exist now."""
-        copies = list_copies(self._settings)
-        remove_copies(self._settings, copies)
+    def _forget_log(self, index: int) -> None:
+        """Starts to remove the journal through this entry, and the snapshots."""
         while True:
             # The raft thread may be busy with its disk.
             with contextlib.suppress(TimeoutError):
                 self._consensus.forget_log(index)
                 break
         self._forgotten_index = index
-        return copies
 
     def _confirm(self, erasure: _Unconfirmed) -> bool:
         """Records that the values are in no file, if that is so; returns whether it is."""
@@ -164,7 +168,7 @@ class Erasing:
 
     def _holders(self, erasure: _Unconfirmed) -> list[str]:
         """Names what may still hold the values, after another attempt to remove it."""
-        remove_copies(self._settings, erasure.copies)
+        remove_stalled_copies(self._settings, erasure.copies)
         paths = erasure.copies & list_copies(self._settings)
         paths |= self._store.still_on_disk(erasure.files)
         holders = sorted(map(str, paths))

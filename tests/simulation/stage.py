@@ -196,6 +196,8 @@ class _EngineSnapshots:
         self.incoming: Offer | None = None
         self.outgoing: Offer | None = None
         self.outgoing_bytes = 0
+        self.progress_at: dict[str, float] = {}
+        """When followers got further in the outgoing snapshot; set by the script."""
 
     def offer_for(self, name: str, least: int) -> Offer | None:
         if self.outgoing is None or self.outgoing.position.index < least:
@@ -210,6 +212,9 @@ class _EngineSnapshots:
     def drop_older(self, index: int) -> None:
         if self.outgoing is not None and self.outgoing.position.index < index:
             self.outgoing = None
+
+    def receivers_since(self, since: float) -> list[str]:
+        return [name for name, at in self.progress_at.items() if at > since]
 
     def pinned_index(self) -> int | None:
         return self.outgoing.position.index if self.outgoing else None

@@ -16,7 +16,7 @@ from statehouse_cluster.raft.elections import Elections
 from statehouse_cluster.raft.log import SafetyViolation, malformed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
     from typing import Any, Final
 
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 _SILENCE_S: Final = 10.0
 """After this, the log is kept no longer for a silent follower, and its clock is unknown."""
+_STALLED_S: Final = 60.0
+"""A follower that made no progress for this long no longer delays `forget_log`."""
 _CUT_INTERVAL_S: Final = 0.1
 """How often a node tries to cut a long log that followers still needed."""
 _MEASURE_INTERVAL_S: Final = 1.0
@@ -45,10 +47,14 @@ class Replication(Elections):
         self._has_room = True
         self._clocks: dict[str, tuple[float, int]] = {}
         """When each follower last answered, and the time by its wall clock."""
+        self._advanced_at: dict[str, float] = {}
+        """When the match index of each follower last rose."""
         super().__init__(**parts)
         self._cut_again_at = float("-inf")
         self._forgotten_index = -1
         """No entry up to here may stay on the disk."""
+        self._outdated_index = 0
+        """Nor may a snapshot from before this entry; 0 once there is none."""
 
     # -- Sending
 
@@ -159,7 +165,10 @@ class Replication(Elections):
                 self._SyncObj__newAppendEntriesTime = 0.0
         self._count_echo(node, message)
         reached = self._SyncObj__raftNextIndex[node]
+        matched_before = self.match_index(node.id)
         self._pass_on(node, answer)
+        if self.match_index(node.id) > matched_before:
+            self._advanced_at[node.id] = self._now()
         if answer["success"]:
             # The library goes back to the acknowledged entry, and so sends everything under way
             # again with each answer. A reset tells when something was lost.
@@ -269,6 +278,7 @@ class Replication(Elections):
         them it would fetch the whole state again, and under steady writes for ever.
         """
         journal, now = self.log.journal, self._now()
+        self._drop_outdated_snapshot()
         if journal.first_index <= self._forgotten_index:
             self._cut_forgotten()
             return
@@ -277,23 +287,38 @@ class Replication(Elections):
             return
         self._cut_again_at = now + _CUT_INTERVAL_S
         target = min(self.applied_index(), journal.index_within(limit // 2))
-        room = journal.free_bytes() - self._bounds.disk_reserve_bytes
-        # A follower that fetches a large state needs all entries written meanwhile.
-        needed_max = max(self._bounds.journal_bytes_held_max, self._snapshots.pinned_bytes())
-        held_max = min(needed_max, room // 4)
-        if journal.bytes_retained <= max(limit, held_max):
-            target = min([target, *self._needed_indexes()])
+        if journal.bytes_retained <= max(limit, self._held_bytes_max()):
+            target = min([target, *self._needed().values()])
+            if (pinned := self._snapshots.pinned_index()) is not None:
+                target = min(target, pinned)
         self._cut_log(target)
 
+    def _held_bytes_max(self) -> int:
+        """How large the journal may grow for followers; not positive if the disk is short."""
+        room = self.log.journal.free_bytes() - self._bounds.disk_reserve_bytes
+        # A follower that fetches a large state needs all entries written meanwhile.
+        needed_max = max(self._bounds.journal_bytes_held_max, self._snapshots.pinned_bytes())
+        return min(needed_max, room // 4)
+
     def _cut_forgotten(self) -> None:
-        """Cuts the log behind what is to be forgotten, whoever needs it."""
+        """Cuts the log behind what is to be forgotten, unless a progressing follower needs it."""
         log, applied = self.log, self.applied_index()
         if not self.is_leader() and self._forgotten_index < applied == log.last_index:
             # The last segment cannot be cut, and the next entry may take long to come.
             self.machine.sync()
             log.reset(applied, log.term_at(applied))
-        else:
-            self._cut_log(applied)
+            return
+        since = self._now() - _STALLED_S
+        needed = [
+            index
+            for name, index in self._needed().items()
+            if self._advanced_at.get(name, since) > since
+        ]
+        if (index := self._transferring_index()) is not None:
+            needed.append(index)
+        if needed and log.journal.bytes_retained <= self._held_bytes_max():
+            applied = min(applied, *needed)
+        self._cut_log(applied)
 
     def _cut_log(self, index: int) -> None:
         if self.log.journal.can_cut_to(index):
@@ -303,25 +328,40 @@ class Replication(Elections):
     def forget_log(self, index: int) -> None:
         """Removes all entries up to `index` from the disk as soon as possible, and all snapshots.
 
-        A follower that needs them fetches the state anew: files that the state machine has cleared
-        may live on in a snapshot of any index.
+        Files that the state machine has cleared may live on in a snapshot of any index. A follower
+        that needs either delays this while it makes progress: otherwise frequent calls would never
+        let it catch up. One that has stalled fetches the state anew.
         """
         self._forgotten_index = max(self._forgotten_index, index)
+        self._outdated_index = self.applied_index() + 1
         self.log.journal.begin_segment()
-        self._snapshots.drop_older(self.applied_index() + 1)
 
-    def _needed_indexes(self) -> Iterator[int]:
-        """The indexes from which a snapshot in use, and each follower, need the log."""
-        pinned = self._snapshots.pinned_index()
-        if pinned is not None:
-            yield pinned
-        if self.is_leader():
-            answered_since = self._now() - _SILENCE_S
-            for node, next_index in self._SyncObj__raftNextIndex.items():
-                answers = self._SyncObj__lastResponseTime.get(node, 0.0) > answered_since
-                if answers and self.is_connected(node.id) and next_index > self.log.first_index:
-                    # 0: it has not answered this leader yet.
-                    yield self.match_index(node.id) or self.log.first_index
+    def _drop_outdated_snapshot(self) -> None:
+        if self._outdated_index and self._transferring_index() is None:
+            self._snapshots.drop_older(self._outdated_index)
+            self._outdated_index = 0
+
+    def _transferring_index(self) -> int | None:
+        """The index of the snapshot, while a follower that lacks it makes progress with it."""
+        index = self._snapshots.pinned_index()
+        if index is None or not self.is_leader():
+            return None
+        receivers = self._snapshots.receivers_since(self._now() - _STALLED_S)
+        return index if any(self.match_index(name) < index for name in receivers) else None
+
+    def _needed(self) -> dict[str, int]:
+        """The index from which each responsive follower needs the log."""
+        if not self.is_leader():
+            return {}
+        answered_since = self._now() - _SILENCE_S
+        return {
+            # 0: it has not answered this leader yet.
+            node.id: self.match_index(node.id) or self.log.first_index
+            for node, next_index in self._SyncObj__raftNextIndex.items()
+            if self._SyncObj__lastResponseTime.get(node, 0.0) > answered_since
+            and self.is_connected(node.id)
+            and next_index > self.log.first_index
+        }
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         raise SafetyViolation("the library must not load a dump; snapshots are ours")

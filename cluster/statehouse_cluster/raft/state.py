@@ -61,6 +61,9 @@ class Snapshots(Protocol):
     def pinned_index(self) -> int | None:
         """The index of a snapshot in use: the log behind it is still needed."""
 
+    def receivers_since(self, since: float) -> list[str]:
+        """The followers that were first offered the snapshot, or got further in it, since then."""
+
     def pinned_bytes(self) -> int:
         """The size of that snapshot; 0 if none is in use."""
 

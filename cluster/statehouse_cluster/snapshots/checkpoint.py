@@ -35,6 +35,8 @@ class Checkpoint:
         self.total_bytes = self.manifest.total_bytes
         self.failure_count = 0
         """Errors of `read` since it last gave something; kept by who serves it."""
+        self.furthest: dict[str, tuple[int, float]] = {}
+        """The highest offset sent to each follower, and when; kept by who serves it."""
 
     def read(self, offset_bytes: int) -> Iterator[bytes]:
         """Everything from a byte of the stream on, in pieces that lie in one file each; OSError."""

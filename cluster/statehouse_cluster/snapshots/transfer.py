@@ -172,7 +172,10 @@ class SnapshotTransfer:
             self._drop_checkpoint()
         if self._checkpoint is None and now >= self._make_at and self._machine.prepare_checkpoint():
             self._make_checkpoint()
-        return None if self._checkpoint is None else self._checkpoint.offer
+        if self._checkpoint is None:
+            return None
+        self._checkpoint.furthest.setdefault(name, (0, now))
+        return self._checkpoint.offer
 
     def forget(self, name: str) -> None:
         """Gives a node that is added another chance, whatever problem it had."""
@@ -182,6 +185,11 @@ class SnapshotTransfer:
         """Removes the snapshot that this node serves if it was made before entry `index`."""
         if self._checkpoint is not None and self._checkpoint.offer.position.index < index:
             self._drop_checkpoint()
+
+    def receivers_since(self, since: float) -> list[str]:
+        """The followers that were first offered the snapshot, or got further in it, since then."""
+        furthest = {} if self._checkpoint is None else self._checkpoint.furthest.copy()
+        return [name for name, (_, reached_at) in furthest.items() if reached_at > since]
 
     def pinned_index(self) -> int | None:
         """The log above this index is needed by whoever takes the snapshot in use."""
@@ -320,6 +328,9 @@ class SnapshotTransfer:
                 sent_bytes += len(data)
                 follower.sent_bytes, follower.used_at = sent_bytes, self._clock()
                 checkpoint.failure_count = 0
+                # A download that restarts again and again makes no progress.
+                if sent_bytes > checkpoint.furthest.get(name, (0, _NEVER))[0]:
+                    checkpoint.furthest[name] = sent_bytes, self._clock()
         except OSError:
             checkpoint.failure_count += 1
             raise

@@ -138,10 +138,57 @@ def test_what_is_forgotten_stays_in_no_snapshot(stage):
     leader = stage.nodes["A"]
     fall_behind(stage, "C")
     beat(stage, "v")
-    assert stage.snapshots["A"].outgoing is not None
+    outdated = stage.snapshots["A"].outgoing
+    assert outdated is not None
     # It was made after the entry, and maybe before the files of the state were cleared.
     leader.forget_log(1)
-    assert stage.snapshots["A"].outgoing is None
+    beat(stage, "w")
+    assert stage.snapshots["A"].outgoing != outdated
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+def test_forgetting_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(stage, stalls):
+    leader, snapshots = stage.nodes["A"], stage.snapshots["A"]
+    fall_behind(stage, "C")
+    beat(stage, "v")
+    offer = snapshots.outgoing
+    for number in range(100):
+        snapshots.progress_at["C"] = stage.now
+        forgotten = leader.applied_index()
+        leader.forget_log(forgotten)
+        beat(stage, f"v{number}")
+        assert snapshots.outgoing == offer
+        assert leader.log.first_index <= offer.position.index
+    if stalls:
+        for _ in range(61):
+            beat(stage, "w")
+    else:
+        stage.snapshots["C"].is_broken = False
+        stage.snapshots["C"].offered = lambda _, got: got == offer or pytest.fail("a second one")
+        stage.snapshots["C"].incoming = offer
+        stage.settle("ABC", rounds=20)
+        assert stage.data("C") == stage.data("A")
+    assert snapshots.outgoing != offer
+    assert leader.log.first_index > forgotten
+
+
+def test_forgetting_waits_for_a_lagging_follower_until_it_stalls(stage):
+    leader, follower = stage.nodes["A"], stage.nodes["C"]
+    for number in range(100):
+        forgotten = leader.applied_index()
+        leader.forget_log(forgotten)
+        beat(stage, f"v{number}")
+        stage.deliver("A", "C", 1)
+        stage.tick("C")
+        stage.deliver("C", "A")
+        assert leader.log.first_index <= follower.log.last_index
+    assert leader.log.first_index <= forgotten
+    for _ in range(61):
+        beat(stage, "w")
+        # It responds, but acknowledges nothing.
+        follower._echo_early("A", 0)
+        stage.deliver("C", "A")
+    assert leader.log.first_index > forgotten
 
 
 def test_nothing_is_kept_for_a_follower_that_never_answers(stage):

@@ -104,6 +104,19 @@ def test_after_a_break_only_what_is_missing_is_sent(leader, follower, frames_max
     assert leader.sent_bytes < TOTAL_BYTES + MIB // 2, "something was sent twice"
 
 
+def test_only_a_transfer_that_gets_further_counts_as_progress(leader, follower):
+    now, receivers_since = leader.snapshots._clock, leader.snapshots.receivers_since
+    leader.offer(follower)
+    assert receivers_since(now() - 1) == ["n2"]
+    for frames, receivers in ((3, ["n2"]), (3, []), (5, ["n2"])):
+        leader.wait(2)
+        restarted = SnapshotNode("n2")
+        leader.offer(restarted)
+        assert receivers_since(now() - 1) == []
+        leader.carry(restarted, frames)
+        assert receivers_since(now() - 1) == receivers
+
+
 def test_many_breaks_cost_no_reading_of_what_is_there(leader, follower):
     """A transfer of gigabytes never ended when each try verified everything anew."""
     reads: list[int] = []

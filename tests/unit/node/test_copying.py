@@ -65,13 +65,13 @@ def test_a_node_below_its_reserve_gives_a_copy(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_a_copy_ends_when_its_reader_goes_or_values_are_erased(tmp_path):
+def test_a_copy_ends_when_its_reader_goes_or_it_is_aborted(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(
                 *[("a", f"k{number}", b"%d" % number * 250_000) for number in range(9)]
             )
-            for end in ("the reader", "an erasure"):
+            for end in ("the reader", "the node"):
                 stream = node.stream("cluster", "CopyState")
                 while not (await stream.read()).data:
                     pass
@@ -79,7 +79,7 @@ def test_a_copy_ends_when_its_reader_goes_or_values_are_erased(tmp_path):
                     stream.cancel()
                 else:
                     remove_copies(node.node._settings, list_copies(node.node._settings))
-                    with pytest.raises(grpc.aio.AioRpcError, match="values were erased"):
+                    with pytest.raises(grpc.aio.AioRpcError, match="the copy was aborted"):
                         await end_of(stream)
                 await no_copies(tmp_path)
 

@@ -13,6 +13,7 @@ from statehouse_cluster.interfaces import Entry, Position
 
 from statehouse.core.keys import Table
 from statehouse.core.marks import Erasure
+from statehouse.node.copying import copy_state
 from statehouse.node.erasing import Erasing
 from statehouse.node.waiting import start_work
 from statehouse.storage.compaction import CompactionError, NotEnoughSpaceError
@@ -177,10 +178,31 @@ def test_erasure_waits_for_snapshots_and_unfinished_backups(follower, tmp_path, 
     assert follower.holds(secret)
     assert not follower.store.erased_through
     if copy.suffix:
-        copy.rename(copy.with_suffix(""))  # The backup's copy is complete, and can be removed.
+        # The backup's copy is complete, and nobody reads it.
+        os.utime(copy.rename(copy.with_suffix("")), (0, 0))
     else:
         shutil.rmtree(copy)
     follower.confirm(commit_ts)
+    assert not follower.holds(secret)
+
+
+def test_a_backup_that_is_being_read_finishes_and_delays_the_confirmation(follower, tmp_path):
+    secret = follower.write_secret("k")
+    (tmp_path / "outgoing").mkdir()
+
+    async def back_up():
+        async for part in copy_state(follower.store, _settings(tmp_path), ()):
+            if isinstance(part, bytes):
+                follower.erase(key="k")
+                follower.advance()
+                assert not follower.store.erased_through
+                # Only the next read shows that it has not stalled.
+                os.utime(next((tmp_path / "outgoing").iterdir()), (0, 0))
+        while any((tmp_path / "outgoing").iterdir()):
+            await asyncio.sleep(0.01)
+
+    asyncio.run(back_up())
+    follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)
 
 
