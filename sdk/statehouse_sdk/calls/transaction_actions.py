@@ -99,7 +99,8 @@ class ActingTransaction(TransactionBuffer):
     def results(self) -> list[Any]:
         """The result of each operation, in order; empty until the commit.
 
-        The key of an append, the sum of an `add`, whether `create` wrote; None for all others.
+        The key of an append, the sum of an `add`, whether `create` wrote; None for all others,
+        and for a sum that was erased before a retry of the commit could get it.
         """
         results = self._results or {}
         return [results.get(place) for place in range(len(self.versions))]

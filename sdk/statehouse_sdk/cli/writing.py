@@ -125,7 +125,8 @@ def add(settings: Settings, agent: str, key: str, number: int) -> None:
     tx.add(agent, key, number)
     _commit(tx, f"get {agent} {key}")
     total = tx.results[0]
-    _show(settings, tx, agent, key, f"{key} is {total}", value=total)
+    text = f"added to {key}, which was then erased" if total is None else f"{key} is {total}"
+    _show(settings, tx, agent, key, text, value=total)
 
 
 # -5 is a number, not an option.

@@ -7,8 +7,9 @@ import pickle
 
 import pytest
 from statehouse_sdk import AsyncStatehouse, check_events
-from statehouse_sdk.errors import InvalidRequestError, NotANumberError, TooLargeError
+from statehouse_sdk.errors import InvalidRequestError, NotANumberError, NotFoundError, TooLargeError
 
+from statehouse.node.node import Node
 from tests.helpers.served_node import run, serving
 
 
@@ -58,6 +59,26 @@ def test_a_key_is_deleted_in_one_line_and_its_past_stays(on_a_node):
             await claim.put("mine", 1)
             await claim.delete("mine")
         assert await client.list_keys("a") == []
+
+    on_a_node(scenario)
+
+
+def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monkeypatch):
+    async def scenario(client):
+        async def commit_erase_and_retry(node, commits):
+            await node.commit(commits[0][0])
+            await client.erase("a", key="n", reason="asked for it", wait_s=0)
+            await client.get("a", "n")  # Waits until the erasure is complete.
+            node.submit(commits)
+
+        def submit_once(node, commits):
+            monkeypatch.undo()
+            tasks.append(asyncio.create_task(commit_erase_and_retry(node, commits)))
+
+        tasks = []
+        monkeypatch.setattr(Node, "submit", submit_once)
+        with pytest.raises(NotFoundError, match="committed at commit_ts 1, but its sum was erased"):
+            await client.add("a", "n", 5)
 
     on_a_node(scenario)
 

@@ -18,7 +18,7 @@ from statehouse_sdk.client._sync.effects import Effects
 from statehouse_sdk.client._sync.leases import Claim, Lease
 from statehouse_sdk.client._sync.reads import Reads
 from statehouse_sdk.client._sync.transaction import Transaction
-from statehouse_sdk.errors import ConflictError, CursorMovedError
+from statehouse_sdk.errors import ConflictError, CursorMovedError, NotFoundError
 from statehouse_sdk.session.drivers import BlockingSession, open_session
 from statehouse_sdk.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse_sdk.wire import requests
@@ -233,10 +233,19 @@ class Statehouse(Reads, AccessControl, Effects):
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
-        """Adds a whole number to that of a key, 0 if it is absent; returns the sum."""
+        """Adds a whole number to that of a key, 0 if it is absent; returns the sum.
+
+        Raises:
+            NotFoundError: It committed, but the key was erased before a retry could get the sum.
+        """
         with self.begin_transaction(namespace=namespace, **metadata) as tx:
             tx.add(agent_id, key, number, ttl=ttl)
-        return int(tx.results[0] or 0)
+        if tx.results[0] is None:
+            raise NotFoundError(
+                f"the add to key {key!r} committed at commit_ts {tx.commit_ts}, but its sum was "
+                "erased before the response arrived; do not repeat it"
+            )
+        return int(tx.results[0])
 
     def create(
         self,
