@@ -37,7 +37,7 @@ _log = Log("backup")
 
 _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
-_STALLED_S: Final = 60.0
+_STALLED_NS: Final = 60 * 10**9
 """The modification time of a copy's directory says when it was last read."""
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """The end of a table holds its properties, among them who made it and its number there."""
@@ -97,7 +97,7 @@ def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -
     for directory in copies:
         with suppress(FileNotFoundError):  # It has ended, or is still being made.
             # Either direction, so that a clock that was set back delays nothing.
-            if abs(time.time() - directory.stat().st_mtime) > _STALLED_S:
+            if abs(time.time_ns() - directory.stat().st_mtime_ns) > _STALLED_NS:
                 remove_copies(settings, [directory])
 
 
