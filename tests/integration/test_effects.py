@@ -453,3 +453,8 @@ def test_a_program_killed_at_the_worst_moments_charges_everybody_once(
         for lease in client.leases(agent_id):
             client.end_lease(agent_id, lease.name)
     assert bank.read_text().split() == ["0", "1", "2"]
+
+
+def test_unknown_effects_ignores_application_keys_under_the_same_prefix(client, agent_id):
+    client.put(agent_id, "effects/sound", 1)
+    assert client.unknown_effects(agent_id) == []

@@ -89,7 +89,7 @@ def json_without_credentials(text: str, hide: Hide) -> str:
 def _is_plain(value: Any) -> bool:
     """Whether it may be a secret itself; an object under such a name describes one."""
     if isinstance(value, list):
-        return all(map(_is_plain, value))
+        return any(map(_is_plain, value))
     return isinstance(value, str | int | float) and not isinstance(value, bool)
 
 

@@ -74,6 +74,11 @@ class Effect(Facts):
             record["error"] = self.error
         return record
 
+    @staticmethod
+    def is_record_key(key: str) -> bool:
+        """Whether a key under ``effects/`` has the form of an effect's record."""
+        return key.count("/") in (2, 3)
+
     @classmethod
     def named(cls, place: str) -> Effect:
         """The effect that is recorded under this key, without its arguments and state."""

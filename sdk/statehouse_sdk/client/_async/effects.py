@@ -106,7 +106,8 @@ class AsyncEffects:
             agent_id, namespace=namespace, prefix=prefix, preview_bytes=0
         ):
             keys = [operation.key for operation in event.operations if operation.mark is None]
-            states |= dict.fromkeys(keys, event.metadata.extra.get(_STATE, BEGUN))
+            state = event.metadata.extra.get(_STATE, BEGUN)
+            states |= dict.fromkeys(filter(Effect.is_record_key, keys), state)
         held = {lease.name for lease in await client.leases(agent_id, namespace=namespace)}
         store = EffectStore(client, agent_id, namespace)
         candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]

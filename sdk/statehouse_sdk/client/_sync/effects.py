@@ -105,7 +105,8 @@ class Effects:
         states: dict[str, str] = {}
         for event in client.replay(agent_id, namespace=namespace, prefix=prefix, preview_bytes=0):
             keys = [operation.key for operation in event.operations if operation.mark is None]
-            states |= dict.fromkeys(keys, event.metadata.extra.get(_STATE, BEGUN))
+            state = event.metadata.extra.get(_STATE, BEGUN)
+            states |= dict.fromkeys(filter(Effect.is_record_key, keys), state)
         held = {lease.name for lease in client.leases(agent_id, namespace=namespace)}
         store = EffectStore(client, agent_id, namespace)
         candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]

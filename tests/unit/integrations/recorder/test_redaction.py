@@ -67,7 +67,7 @@ def test_keys_to_other_services_are_not_stored():
         "tools": [{"type": "mcp", "authorization": "k1", "headers": {"X-Shop": "k2"}}],
         "mcp_servers": [{"authorization_token": "k3"}],
         "schema": {"properties": {"password": {"type": "string"}}},
-        "api_keys": ["k4", "k5"],
+        "api_keys": ["k4", None, "k5"],
         "password": 1234,
         "max_tokens": 10,
         "nextPageToken": "a",
