@@ -9,7 +9,6 @@ An erasure waits for the copies that may hold its values, and aborts only those 
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 import time
 from contextlib import suppress
@@ -37,12 +36,14 @@ _log = Log("backup")
 
 _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
-_STALLED_NS: Final = 60 * 10**9
-"""The modification time of a copy's directory says when it was last read."""
+_STALLED_S: Final = 60.0
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """The end of a table holds its properties, among them who made it and its number there."""
 _TABLE: Final = ".sst"
 _READ_BY_ROCKSDB: Final = (_TABLE, ".log", "CURRENT", "MANIFEST", "OPTIONS")
+
+_active_at_s: dict[Path, float] = {}
+"""When each running copy last made progress, by its directory."""
 
 
 async def copy_state(
@@ -53,9 +54,11 @@ async def copy_state(
     known: the fingerprints of files to leave out.
     """
     directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
+    _active_at_s[directory] = time.monotonic()
     making = asyncio.ensure_future(call_in_thread(lambda: _make(store, directory), "copy"))
     try:
         while not (await asyncio.wait((making,), timeout=_QUIET_S))[0]:
+            _active_at_s[directory] = time.monotonic()
             yield None
         try:
             copy = making.result()
@@ -68,8 +71,10 @@ async def copy_state(
                 continue
             pieces = _pieces(directory / file.name, file.size_bytes)
             while piece := await asyncio.to_thread(next, pieces, b""):
+                _active_at_s[directory] = time.monotonic()
                 yield piece
     finally:
+        del _active_at_s[directory]
         # A thread that still makes the copy cannot be stopped.
         making.add_done_callback(lambda _: _remove(directory))
 
@@ -94,11 +99,8 @@ def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
 
 def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
     """Aborts the backups among these copies that nobody has read for a while."""
-    for directory in copies:
-        with suppress(FileNotFoundError):  # It has ended, or is still being made.
-            # Either direction, so that a clock that was set back delays nothing.
-            if abs(time.time_ns() - directory.stat().st_mtime_ns) > _STALLED_NS:
-                remove_copies(settings, [directory])
+    since_s = time.monotonic() - _STALLED_S
+    remove_copies(settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s])
 
 
 def remove_copies_that_use_space(settings: ClusterSettings) -> None:
@@ -149,7 +151,6 @@ def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
             with path.open("rb") as file:
                 file.seek(offset)
                 piece = file.read(piece_bytes)
-            os.utime(path.parent)
         except FileNotFoundError:
             raise Failure(
                 Reason.NOT_READY,

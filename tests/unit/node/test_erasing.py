@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
 
+from statehouse.core.errors import Failure
 from statehouse.core.keys import Table
 from statehouse.core.marks import Erasure
 from statehouse.node.copying import copy_state
@@ -179,29 +180,35 @@ def test_erasure_waits_for_snapshots_and_unfinished_backups(follower, tmp_path, 
     assert not follower.store.erased_through
     if copy.suffix:
         # The backup's copy is complete, and nobody reads it.
-        os.utime(copy.rename(copy.with_suffix("")), (0, 0))
+        copy.rename(copy.with_suffix(""))
     else:
         shutil.rmtree(copy)
     follower.confirm(commit_ts)
     assert not follower.holds(secret)
 
 
-def test_a_backup_that_is_being_read_finishes_and_delays_the_confirmation(follower, tmp_path):
+@pytest.mark.parametrize("pause_s", [59, 61])
+def test_a_backup_delays_the_confirmation_unless_it_stalls(
+    follower, tmp_path, monkeypatch, pause_s
+):
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("statehouse.node.copying.time", clock)
     secret = follower.write_secret("k")
     (tmp_path / "outgoing").mkdir()
 
     async def back_up():
         async for part in copy_state(follower.store, _settings(tmp_path), ()):
             if isinstance(part, bytes):
-                follower.erase(key="k")
-                follower.advance()
-                assert not follower.store.erased_through
-                # Only the next read shows that it has not stalled.
-                os.utime(next((tmp_path / "outgoing").iterdir()), (0, 0))
-        while any((tmp_path / "outgoing").iterdir()):
-            await asyncio.sleep(0.01)
+                clock.now_s += pause_s
+                commit_ts = follower.erase(key="k")
+                if pause_s > 60:
+                    follower.confirm(commit_ts)
+                else:
+                    follower.advance()
+                    assert not follower.store.erased_through
 
-    asyncio.run(back_up())
+    with pytest.raises(Failure, match="it had stalled") if pause_s > 60 else nullcontext():
+        asyncio.run(back_up())
     follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)
 
