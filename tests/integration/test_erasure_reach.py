@@ -190,3 +190,12 @@ def test_the_command_line_has_dry_runs_and_lists_removed_agents(
     erased = json.loads(output("-o", "json", "erase", "person", *options))
     assert (erased["forks"][0]["agent"], erased["remaining"]) == ("copy", [])
     assert output("agents", "--removed").split() == ["copy", "person"]
+
+
+def test_versions_that_one_commit_wrote_to_two_agents_are_counted_separately(client):
+    with client.begin_transaction() as tx:
+        tx.write("thread", "phone", "555-0199")
+        tx.write("copy", "phone", "555-0100")
+    client.remove_agent("copy")
+    client.fork("thread", "copy")
+    assert client.erase("copy", key="phone", dry_run=True).version_count == 2

@@ -235,20 +235,22 @@ class ErasurePreview:
         self, levels: Sequence[Level], first: int, before: int, shown: int, *, masks: bool = True
     ) -> Generator[None, None, _Count]:
         """Counts the values of these levels with first <= commit_ts < before."""
-        count, last = _Count(shown), (b"", 0, 0)
+        count, last = _Count(shown), (b"", b"", b"")
         walks = [self._versions(level, level.mask if masks else NO_MASK) for level in levels]
-        for name, newest_first, size_bytes, has_value in heapq.merge(*walks):
-            commit_ts, version = record_place(newest_first)
+        for name, place, agent, size_bytes, has_value in heapq.merge(*walks):
+            commit_ts, _ = record_place(place)
             # Levels of several generations may overlap.
-            if has_value and first <= commit_ts < before and (name, commit_ts, version) != last:
-                last = name, commit_ts, version
+            if has_value and first <= commit_ts < before and (name, place, agent) != last:
+                last = name, place, agent
                 count.add(name)
             if self._due(size_bytes):
                 yield
         return count
 
-    def _versions(self, level: Level, mask: Mask) -> Iterator[tuple[bytes, bytes, int, bool]]:
-        """Yields name, place and size of each record, and whether it is a value of the level."""
+    def _versions(
+        self, level: Level, mask: Mask
+    ) -> Iterator[tuple[bytes, bytes, bytes, int, bool]]:
+        """Yields name, place, agent and size of each record, and if it is a value of the level."""
         for key, row in self._selected(Table.RECORDS, level.agent):
             name, (commit_ts, _) = key[len(level.agent) : -PLACE_BYTES], record_place(key)
             has_value = (
@@ -256,7 +258,7 @@ class ErasurePreview:
                 and codec.decode_record_header(row)[0] not in _WITHOUT_VALUE
                 and not mask.covers(name, commit_ts)
             )
-            yield name, key[-PLACE_BYTES:], len(row), has_value
+            yield name, key[-PLACE_BYTES:], level.agent, len(row), has_value
 
     def _ever_had(self, own: Level, inherited: Sequence[Level]) -> Generator[None, None, bool]:
         """Whether any generation wrote or inherited a selected key, whatever became of it."""
