@@ -96,6 +96,9 @@ class Retention:
         except Failure:
             await asyncio.sleep(_LOOK_S)
             return
+        with self._store.view() as view:
+            if not view.sweep.through:
+                _log.debug("Retention finished a pass", through=view.sweep.ended_through)
         if self._store.head.commit_ts > before:
             next_s = began_s + _STEPS_APART * self._store.trimming_s
             await asyncio.sleep(next_s - loop.time())

@@ -11,11 +11,14 @@ from statehouse_sdk.testing.processes import HOST, clean_environment, free_base_
 from tests.helpers.waiting import eventually
 
 WAIT_S = 120
-# The node's own program. Only the wall clock is shifted: durations stay real.
+# The node's own program. Only the wall clock is shifted: durations stay real. Retention would
+# otherwise start its first pass after five seconds.
 _SHIFTED = """
 import runpy, sys, time
 offset_ns, real_time_ns = int(sys.argv.pop(1)) * 10**9, time.time_ns
 time.time_ns = lambda: real_time_ns() + offset_ns
+from statehouse.node import retention
+retention._LOOK_S = 0.05
 runpy.run_module("statehouse", run_name="__main__")
 """
 
@@ -32,23 +35,36 @@ class ShiftedNode:
         self.url = f"{HOST}:{free_base_port(1)}"
         self.log = directory / "node.log"
         self._process = None
+        self._log_offset = 0
 
     def start(self):
         """Returns when the node is the leader."""
         command = self._command("--end-with", os.getpid())
         with self.log.open("ab") as log:
-            offset = log.tell()
+            self.skip_log()
             self._process = subprocess.Popen(
-                command, cwd=self.directory, env=clean_environment(), stdout=log, stderr=log
+                command,
+                cwd=self.directory,
+                env=clean_environment(),
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
+        self.wait_for_log("Leader changed leader=")
 
-        def is_leader():
-            text = self.log.read_bytes()[offset:].decode(errors="replace")
+    def skip_log(self):
+        self._log_offset = self.log.stat().st_size
+
+    def wait_for_log(self, message):
+        """Waits for a message that was logged since the start, or since `skip_log`."""
+
+        def is_logged():
+            text = self.log.read_bytes()[self._log_offset :].decode(errors="replace")
             if self._process.poll() is not None:
                 raise RuntimeError(f"the node exited:\n{text[-2000:]}")
-            return "Leader changed leader=" in text
+            return message in text
 
-        eventually(is_leader, timeout_s=WAIT_S)
+        eventually(is_logged, timeout_s=WAIT_S, what=f"the log line {message!r}")
 
     def kill(self):
         if self._process is not None:

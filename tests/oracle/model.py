@@ -81,6 +81,9 @@ class Model:
     def commit_ts(self):
         return len(self.commits)
 
+    def highest_version(self):
+        return max(version.version for version in self.versions)
+
     # -- Writing
 
     def apply(self, attempts, at_us):
@@ -144,7 +147,8 @@ class Model:
             # An erasure between two lives belongs to neither.
             before = [one for one in self.versions if one.name == name]
             before = [one.version for one in before if one.commit_ts > lives[-1].after]
-            before += [one.version for one in life.versions if one.name[2] == name[2]]
+            if not operation.key.startswith(marks.LEASE):  # Forks inherit no leases.
+                before += [one.version for one in life.versions if one.name[2] == name[2]]
             numbers.append(max([lives[-1].version, *before]) + 1)
             self.versions.append(Version(operation, numbers[-1], commit_ts, time_us))
             self.versions[-1].read_through = (life,)
@@ -153,7 +157,7 @@ class Model:
                 removes = made.operations[-1].key == marks.REMOVED
                 self._erase(name[:2], life, *json.loads(operation.value), removes=removes)
             if operation.key == marks.REMOVED:
-                lives.append(Life(commit_ts, max(one.version for one in self.versions) + 1))
+                lives.append(Life(commit_ts, self.highest_version() + 1))
         self.commits.append((commit_ts, time_us, made))
         results = tuple([result for _, result in written if result is not None])
         return Committed(commit_ts, time_us, tuple(numbers), results)

@@ -1,0 +1,278 @@
+"""Uses all features together on a real node, through the public SDK, and compares with the oracle.
+
+    python -m tests.oracle.combined --seeds 100 --start 5000 --jobs 2
+
+A seed is three days of random steps. Each night the node is killed, and often replaced by a
+restored backup. It starts with its clock 25 hours later, so that values expire and retention trims.
+At the end its files are searched for erased values. A seed always gives the same steps.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import json
+import shutil
+import signal
+import sys
+import tempfile
+import traceback
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from copy import deepcopy
+from datetime import UTC, datetime
+from itertools import chain, repeat
+from multiprocessing import get_context
+from pathlib import Path
+from random import Random
+
+from statehouse_proto.authority import Authority
+from statehouse_sdk.cli.main import run as statehousectl
+
+from statehouse import Grant, Statehouse
+from statehouse.core import marks
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
+from tests.oracle.combined_checks import (
+    TEXT,
+    check,
+    check_still_erased,
+    require,
+    texts_in_files,
+    texts_of,
+)
+from tests.oracle.combined_steps import AGENTS, Steps
+
+DAYS, STEPS_PER_DAY = 3, 70
+TIMEOUT_S = 600
+NIGHT_S = 25 * 3600
+NIGHTS = (
+    "restart",
+    "restore",
+    "restore an earlier backup",
+    "restore a point",
+    "trim, restore a point",
+)
+
+
+class Scenario:
+    """The days and nights of one seed."""
+
+    def __init__(self, seed, directory):
+        secure = directory / "secure"
+        Authority.create(secure, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
+        flags = "--secure", secure / "n1", "--clients", "tokens", "--log-level", "debug"
+        self.node = ShiftedNode(directory, *flags)
+        self.steps = Steps(Random(seed), self.node)
+        self.admin_file, self.limited_file = secure / "admin.toml", secure / "limited.toml"
+        self.clients = contextlib.ExitStack()
+
+    def run(self):
+        steps = self.steps
+        with self.node, self.clients:
+            self.node.start()
+            self.add_user()
+            for _ in range(DAYS - 1):
+                night = steps.random.choice(NIGHTS)
+                self.night(night, self.day(night))
+                steps.read_everything()
+            self.day("")
+            self.search_files()
+
+    def connect(self, credentials):
+        return self.clients.enter_context(Statehouse(self.node.url, credentials=credentials))
+
+    def add_user(self):
+        admin = self.steps.admin = self.connect(self.admin_file)
+        admin.set_role("tenant", [Grant.on("default/b*", "read", "write", "erase")])
+        admin.set_user("limited", ["tenant"])
+        self.limited_file.write_text(admin.credentials_with(admin.new_token("limited")))
+        self.steps.limited = self.connect(self.limited_file)
+        self.steps.adopt()
+
+    def day(self, night):
+        """Returns the oracle as it was in the afternoon, which a night may go back to."""
+        steps = self.steps
+        for _ in range(STEPS_PER_DAY * 3 // 4):
+            steps.step()
+        afternoon = deepcopy(steps.model)
+        steps.erasures = []
+        if night == "restore an earlier backup":
+            self.back_up()
+        # No restore goes back behind an erasure.
+        steps.may_erase = "a point" not in night
+        for _ in range(STEPS_PER_DAY // 4):
+            steps.step()
+        steps.may_erase = True
+        steps.read_everything()
+        return afternoon
+
+    def back_up(self):
+        backup = self.node.directory / "backup"
+        backup.unlink(missing_ok=True)
+        self.steps.log("backup")
+        arguments = "--url", self.node.url, "--credentials", self.admin_file, "backup", backup
+        output = io.StringIO()
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+            code = statehousectl(list(map(str, arguments)))
+        require(code == 0, f"the backup failed: {output.getvalue()}")
+
+    def night(self, night, afternoon):
+        steps, evening = self.steps, self.steps.model
+        steps.log("night:", night)
+        steps.counts[night] += 1
+        if night == "trim, restore a point":
+            self.stop()
+            self.morning()
+        if night not in ("restart", "restore an earlier backup"):
+            self.back_up()
+        self.stop()
+        if night == "restart":
+            self.morning()
+        elif night == "restore":
+            self.restore("--no-erasures")
+            self.morning(is_restored=True)
+        elif night == "restore an earlier backup":
+            (self.node.directory / "erasures").write_text(json.dumps(steps.erasures))
+            self.restore(*(["--erased", "erasures"] if steps.erasures else ["--no-erasures"]))
+            self.go_back(afternoon)
+            self.morning(is_restored=True, repeats_erasures=True)
+            check_still_erased(afternoon, evening)
+        else:
+            self.morning(is_restored=self.restore_point(afternoon))
+
+    def stop(self):
+        """Kills the node; it is a day later when it runs again."""
+        self.clients.close()
+        self.steps.leases.clear()
+        self.node.kill()
+        self.node.clock_offset_s += NIGHT_S
+
+    def restore(self, *options):
+        self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
+
+    def restore_point(self, afternoon):
+        """Returns False if the point was rightly rejected, and the old data directory stays."""
+        point, data = afternoon.commit_ts, self.node.data
+        self.steps.log("restore --at", point)
+        try:
+            self.restore("--no-erasures", "--at", point)
+        except RuntimeError as error:
+            is_trimmed = any(point < end for end in self.steps.model.trimmable.values())
+            if not (is_trimmed and "a rule of retention" in str(error)):
+                raise
+            self.steps.counts["restore rejected as trimmed"] += 1
+            self.node.data = data
+            return False
+        afternoon.highest_undone = self.steps.model.highest_version()
+        self.go_back(afternoon)
+        return True
+
+    def go_back(self, earlier):
+        trimmable = self.steps.model.trimmable.items()
+        earlier.trimmable |= {
+            version: end for version, end in trimmable if end <= earlier.commit_ts
+        }
+        self.steps.model = earlier
+
+    def morning(self, *, is_restored=False, repeats_erasures=False):
+        """Starts the node, and checks what it and the restore have committed by themselves."""
+        steps, model = self.steps, self.steps.model
+        self.node.start()
+        steps.admin, steps.limited = self.connect(self.admin_file), self.connect(self.limited_file)
+        due = [
+            (agent, key)
+            for agent in AGENTS
+            for key in model.state(agent)
+            if model.has_ttl(agent, key)
+        ]
+        leases = {(agent, marks.LEASE + name) for agent in AGENTS for name in model.leases(agent)}
+        steps.log("morning; values that expire:", due)
+        eventually(lambda: not any(steps.admin.get_state(*name).exists for name in due))
+        eventually(lambda: not (is_restored and steps.admin.leases()))
+        model.horizon = model.commit_ts
+        for operation in steps.adopt():
+            name = operation.agent_id, operation.key
+            is_expiry = not operation.kind and name in due
+            # A restore ends all leases, and records the later rules that had trimmed its history.
+            is_reset = not operation.kind and (name in leases or name[0] == marks.RULES)
+            is_erasure = operation.key in (marks.ERASED, marks.REMOVED)
+            require(
+                is_expiry or (is_restored and is_reset) or (repeats_erasures and is_erasure),
+                f"nobody asked for {operation}",
+            )
+        steps.counts["expired"] += len(due)
+        if model.rules():
+            steps.wait_for_retention()
+
+    def search_files(self):
+        model, admin = self.steps.model, self.steps.admin
+        last_erasure = max(model.erased.values(), default=0)
+        eventually(lambda: admin.cluster_status().erased_through >= last_erasure)
+        erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
+        live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
+        found = texts_in_files(self.node.directory / self.node.data, erased | live)
+        check("erased values in the node's files", found - live, set())
+        check("live values that the search does not find", live - found, set())
+        self.steps.counts["erased values searched for"] += len(erased)
+
+
+def run_seed(seed, directory):
+    """Returns the steps of the seed, and how often each kind succeeded or was rejected.
+
+    Raises:
+        AssertionError: The node differs from the oracle. It has the seed and the steps.
+    """
+    scenario = Scenario(seed, directory)
+    try:
+        scenario.run()
+    except Exception as error:
+        raise AssertionError(
+            "\n".join([*scenario.steps.trace, f"VIOLATION in seed {seed}: {error!r:.200}"])
+            + f"\n{error}\nreproduce: python -m tests.oracle.combined --start {seed}"
+            + f"\nthe node's data and log: {directory}"
+        ) from error
+    return scenario.steps.trace, scenario.steps.counts
+
+
+def _time_out(*_):
+    raise AssertionError(f"the seed has not finished after {TIMEOUT_S} s")
+
+
+def _run_in_worker(seed, verbose):
+    signal.signal(signal.SIGALRM, _time_out)
+    signal.alarm(TIMEOUT_S)
+    directory = Path(tempfile.mkdtemp(prefix=f"combined-{seed}-"))
+    try:
+        trace, counts = run_seed(seed, directory)
+    except AssertionError:
+        return Counter(failed=1), traceback.format_exc()
+    finally:
+        signal.alarm(0)
+    shutil.rmtree(directory)
+    return counts + Counter(passed=1), "\n".join(
+        [*(trace if verbose else ()), f"seed {seed} passed"]
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--jobs", type=int, default=1, help="how many to run at a time")
+    parser.add_argument("--verbose", action="store_true", help="print the steps of every seed")
+    arguments = parser.parse_args()
+    seeds, total = range(arguments.start, arguments.start + arguments.seeds), Counter()
+    with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as workers:
+        for counts, report in workers.map(_run_in_worker, seeds, repeat(arguments.verbose)):
+            total += counts
+            print(report, flush=True)
+    passed, failed = total.pop("passed", 0), total.pop("failed", 0)
+    print(", ".join(f"{name}: {count}" for name, count in sorted(total.items())))
+    print(f"{passed} seeds passed, {failed} failed")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

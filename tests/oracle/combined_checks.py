@@ -1,0 +1,263 @@
+"""Compares what a client reads with the oracle. Nothing here writes."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import contextmanager
+
+import statehouse
+from statehouse import TrimmedError
+from statehouse.core import marks
+from statehouse.core.marks import access
+from statehouse.core.model import Kind, Operation
+from tests.oracle import model_history, writing
+from tests.oracle.sdk_model import NAMESPACE, identity, value_of
+
+TEXT = re.compile(r"<([a-zA-Z]{24})>")
+"""Each written text is random and unique, so that it can be searched for."""
+ERASED = "erased"
+
+
+def check(what, actual, expected):
+    if actual != expected:
+        raise AssertionError(f"{what}\n  actual:   {actual!r}\n  expected: {expected!r}")
+
+
+def require(condition, what):
+    if not condition:
+        raise AssertionError(what)
+
+
+def texts_of(versions):
+    return {text for version in versions for text in TEXT.findall(version.value.decode())}
+
+
+def operation_of(operation):
+    """Converts an operation of a replayed event to the oracle's form."""
+    names = {"namespace": operation.namespace, "agent": operation.agent_id}
+    match mark := operation.mark:
+        case None if operation.deleted:
+            return writing.delete(operation.key, **names)
+        case None:
+            return writing.write(operation.key, json.dumps(operation.value).encode(), **names)
+        case statehouse.UserMark() | statehouse.RoleMark():
+            key = f"{mark.kind}/{mark.name}"
+            return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
+        case statehouse.ErasureMark():
+            return writing.mark(marks.Erasure(mark.key, mark.prefix, mark.before), **names)
+    kind = getattr(marks, type(mark).__name__.removesuffix("Mark"))
+    fields = {name: getattr(mark, name) for name in kind.__struct_fields__}
+    return writing.mark(kind(**fields), **names)
+
+
+def _summary(record):
+    """Of a result of the SDK, or a record of the oracle."""
+    if record is None:
+        return None, 0, 0, False
+    is_result = isinstance(record, statehouse.StateResult | statehouse.KeyVersion)
+    value = record.value if is_result else value_of(record)
+    return value, record.version, record.commit_ts, record.erased
+
+
+def summaries(records):
+    return [(record.key, *_summary(record)) for record in records]
+
+
+@contextmanager
+def _trimmed_only_if(is_allowed, where):
+    try:
+        yield
+    except TrimmedError as error:
+        if not is_allowed():
+            raise AssertionError(f"retention must keep {where}: {error}") from error
+
+
+def check_reads(client, model, agent, at, key, prefix, *, verified):
+    """Reads of keys and lists, now (`at` is None) or at an earlier point."""
+    where = f"agent {agent!r} at {at}, key {key!r}, prefix {prefix!r}"
+    options = {"at": at, "verified": verified}
+    records = model.records(agent, prefix, at)
+
+    def may_be_trimmed():
+        return at is not None and model.may_be_trimmed(agent, at)
+
+    with _trimmed_only_if(may_be_trimmed, where):
+        result = client.get_state(agent, key, **options)
+        check(f"get, {where}", _summary(result), _summary(model.record(agent, key, at)))
+        check("the last commit", result.served_at, model.commit_ts if at is None else at)
+    with _trimmed_only_if(may_be_trimmed, where):
+        results = client.scan_prefix(agent, prefix, **options)
+        check(f"scan, {where}", summaries(results), summaries(records))
+        page = client.list_keys(agent, prefix=prefix, limit=2, reverse=True, **options)
+        check(f"last page, {where}", page, [record.key for record in reversed(records)][:2])
+
+
+def check_diff(client, model, agent, at, other):
+    last = model.commit_ts
+    expected = model_history.diff(model, NAMESPACE, agent, at, other, last, "", last)
+    with _trimmed_only_if(lambda: model.may_be_trimmed(agent, at), f"{agent!r} at {at}"):
+        changes = client.diff(agent, at, other=other).keys
+        check(
+            f"diff of {agent!r} at {at} and {other!r} now",
+            [(change.key, _summary(change.before), _summary(change.after)) for change in changes],
+            [(key, _summary(before), _summary(after)) for key, before, after in expected],
+        )
+
+
+def _check_retained(what, model, actual, expected):
+    """Both map identities to contents, in order. Only what retention may trim can be missing."""
+    required = {
+        version: content
+        for version, content in expected.items()
+        if version in actual or version not in model.trimmable
+    }
+    if list(actual.items()) != list(required.items()):
+        different = {v for v in actual | required if actual.get(v, ()) != required.get(v, ())}
+        sides = [{v: side[v] for v in side if v in different} for side in (actual, required)]
+        check(f"{what}, where they differ", *sides)
+        check(f"{what}, the order", list(actual), list(required))
+
+
+def check_history(client, model, agent, key, *, verified):
+    last = model.commit_ts
+    actual = {
+        (version.agent_id, key, version.commit_ts, version.version): _summary(version)
+        for version in client.history(agent, key, verified=verified)
+        if not version.trimmed
+    }
+    versions = model.history((NAMESPACE, agent, key), last, last)
+    expected = {identity(version): _summary(version.record()) for version in versions}
+    _check_retained(f"history of {key!r} in {agent!r}", model, actual, expected)
+
+
+def check_events(what, model, events, expected_events):
+    actual = {}
+    for event in events:
+        for operation in event.operations:
+            if not operation.trimmed:
+                stored = operation_of(operation)
+                content = ERASED if operation.erased else value_of(stored)
+                actual[stored.agent_id, stored.key, event.commit_ts, operation.version] = content
+    expected = {
+        (*name[1:], commit_ts, version): (
+            ERASED if value == ERASED.encode() else json.loads(value or "null")
+        )
+        for commit_ts, _, _, operations in expected_events
+        for name, version, _, value in operations
+    }
+    _check_retained(what, model, actual, expected)
+
+
+def check_replay(client, model, agent, prefix):
+    events = list(client.replay(agent, prefix=prefix, with_before=True))
+    expected = model_history.events(model, model.commit_ts, NAMESPACE, agent, prefix=prefix)
+    check_events(f"replay of {agent!r}, prefix {prefix!r}", model, events, expected)
+    replayed = statehouse.replay_state(events).records.values()
+    what = f"replay_state of {agent!r}, prefix {prefix!r}"
+    check(what, summaries(replayed), summaries(model.records(agent, prefix)))
+    shown = set(TEXT.findall(repr([event.operations for event in events])))
+    check(
+        f"erased values in the replay of {agent!r}", shown - texts_of(model.reachable(agent)), set()
+    )
+
+
+def check_blame(client, model, agent):
+    last = model.commit_ts
+    expected = model_history.blame(model, NAMESPACE, agent, "", last, last)
+    actual = client.blame(agent)
+    check(
+        f"blame of {agent!r}",
+        [(blamed.key, blamed.last.commit_ts) for blamed in actual],
+        [(record.key, record.commit_ts) for record, _ in expected],
+    )
+    for blamed, (_, fields) in zip(actual, expected, strict=True):
+        versions = model.of((NAMESPACE, agent, blamed.key), last)
+        if all(identity(version) not in model.trimmable for version in versions):
+            check(
+                f"blame of the fields of {blamed.key!r} in {agent!r}",
+                sorted((f.field, f.version, f.agent_id) for f in blamed.fields.values()),
+                sorted(fields),
+            )
+
+
+def check_explain(client, model, agent, key):
+    explanation = client.explain(agent, key)
+    shown = set(TEXT.findall(repr(explanation)))
+    check(
+        f"erased values in explain of {key!r} in {agent!r}", shown - texts_of(model.versions), set()
+    )
+    if key in model.state(agent):
+        root = explanation.root.commit_ts
+        check(f"explain of {key!r} in {agent!r}", root, model.record(agent, key).commit_ts)
+
+
+def check_marks(client, model, agent, visible):
+    last = model.commit_ts
+    check(
+        f"labels of {agent!r}",
+        {label.name: label.commit_ts for label in client.labels(agent)},
+        {label.name: label.commit_ts for label in model.labels(NAMESPACE, agent, last)},
+    )
+    held = {lease.name: lease.commit_ts for lease in client.leases(agent)}
+    check(f"leases of {agent!r}", held, model.leases(agent))
+    if model.exists(agent):
+        lineage = client.lineage(agent)
+        forks = [fork for fork in model.forks(NAMESPACE, agent, last) if fork.agent_id in visible]
+        for what, actual, expected in (
+            ("ancestry", lineage.ancestry, model.lineage(NAMESPACE, agent, last)),
+            ("forks", lineage.forks, forks),
+        ):
+            check(
+                f"{what} of {agent!r}",
+                [(f.agent_id, f.parent_id, f.commit_ts, f.forked_at) for f in actual],
+                [(f.agent_id, f.parent_id, f.commit_ts, f.forked_at) for f in expected],
+            )
+
+
+def check_agents(client, model, visible):
+    """`visible`: the names that this client may read, sorted."""
+    check("agents", client.list_agents(), [name for name in visible if model.exists(name)])
+    check("live agents", client.list_agents(live=True), [n for n in visible if model.records(n)])
+    removed = [name for name in visible if model.generations(name) and not model.exists(name)]
+    check("removed agents", client.list_agents(removed=True), removed)
+
+
+def check_log(client, model):
+    """The whole log is the oracle's, and both the node and the client can verify it."""
+    expected = model_history.events(model, model.commit_ts, NAMESPACE)
+    check_events("replay of the namespace", model, client.replay(), expected)
+    result = list(client.verify())[-1]
+    require(result.finished and result.ok, f"verify: {result}")
+    proofs = statehouse.check_events(client.replay(everything=True, with_proof=True), whole=True)
+    require(proofs.ok, f"proofs: {proofs}")
+
+
+def check_still_erased(restored, original):
+    """A restored history has every version erased that was erased in the original."""
+    for name, lives in restored.lives.items():
+        for life, original_life in zip(lives, original.lives.get(name, ()), strict=False):
+            erased = {identity(version) for version in original_life.versions if version.erased}
+            values = {identity(version) for version in life.versions if version.kind}
+            check(
+                f"erased values of {name[1]!r} that the restore brought back",
+                erased & values,
+                set(),
+            )
+
+
+def texts_in_files(directory, texts):
+    """Returns those of the texts that some file below the directory contains.
+
+    Compression keeps the first occurrence of a random text, except perhaps for its ends.
+    """
+    found = set()
+    for path in directory.rglob("*"):
+        try:
+            data = path.read_bytes().rstrip(b"\0")
+        except (FileNotFoundError, IsADirectoryError):
+            continue
+        for text in texts - found:
+            if any(text[start : start + 12].encode() in data for start in (0, 6, 12)):
+                found.add(text)
+    return found

@@ -1,0 +1,665 @@
+"""Random steps through the public SDK, each compared with the oracle.
+
+A single transaction is applied to both sides, which must give the same result. A call that the SDK
+composes of several reads and commits (merge, restore, revert, erase, effect) is checked by its
+outcome: the oracle predicts what it must write, then adopts its commits from the log.
+"""
+
+from __future__ import annotations
+
+import json
+import string
+from collections import Counter
+from contextlib import closing
+
+from msgspec import structs
+
+import statehouse as sdk
+from statehouse.core import marks
+from statehouse.core.errors import Reason
+from statehouse.core.model import Action, Committed, Expectation
+from tests.oracle import combined_checks as checks
+from tests.oracle import model_history, writing
+from tests.oracle.combined_checks import check, require, texts_of
+from tests.oracle.sdk_model import NAMESPACE, SdkModel, identity, value_of
+
+AGENTS = ("a", "a/1", "ab", "b", "b/1", "b2", "c")
+PERMITTED = ("b", "b/1", "b2")
+"""The agents that the limited user may read, write and erase."""
+KEYS = ("k", "k/1", "k/10", "m", "n/1")
+COUNTER = "n/1"
+PREFIXES = ("", "", "k", "k/1", "n/", "log/", "effects/")
+TTL_S = 2 * 3600
+LEASE_TTL_S = 24 * 3600
+WEIGHTS = {
+    "write": 30,
+    "race": 6,
+    "fork": 10,
+    "remove": 4,
+    "erase": 5,
+    "merge": 12,
+    "restore": 4,
+    "revert": 4,
+    "label": 3,
+    "lease": 6,
+    "claim": 1,
+    "effect": 7,
+    "watch": 3,
+    "trespass": 2,
+    "set_rule": 3,
+}
+ERRORS = {
+    Reason.AGENT_EXISTS: sdk.AgentExistsError,
+    Reason.AGENT_NOT_FOUND: sdk.AgentNotFoundError,
+    Reason.LABEL_NOT_FOUND: sdk.LabelNotFoundError,
+    Reason.NOT_A_NUMBER: sdk.NotANumberError,
+}
+REJECTED = object()
+
+
+class Steps:
+    """The state of one random history. The caller sets the clients `admin` and `limited`."""
+
+    def __init__(self, random, node):
+        self.node = node
+        self.random = random
+        self.model = SdkModel()
+        self.admin = self.limited = None
+        self.trace = []
+        self.counts = Counter()
+        self.may_erase = True
+        self.erasures = []
+        self.leases = {}  # (agent, name, the commit_ts that took it) -> the SDK's lease
+        self.last_token = None
+
+    def step(self):
+        name = self.random.choices(list(WEIGHTS), WEIGHTS.values())[0]
+        getattr(self, name)()
+        agent = self.random.choice(AGENTS)
+        self.read(agent, None)
+        self.read(agent, self.point(agent))
+
+    def log(self, *words):
+        self.trace.append(f"after commit {self.model.commit_ts}: " + " ".join(map(str, words)))
+
+    # -- Choices
+
+    def chance(self, probability):
+        return self.random.random() < probability
+
+    def agent(self):
+        """Mostly one that exists."""
+        existing = [agent for agent in AGENTS if self.model.exists(agent)]
+        return self.random.choice(existing if existing and self.chance(0.93) else AGENTS)
+
+    def key(self, agent):
+        return self.random.choice([*KEYS, *KEYS, *self.model.state(agent, "log/")])
+
+    def point(self, agent):
+        last = self.model.commit_ts
+        first = self.random.choice([1, self.model.generation(agent).begun, last - 10])
+        return self.random.randint(max(first, 1), last)
+
+    def text(self):
+        return "<" + "".join(self.random.choices(string.ascii_letters, k=24)) + ">"
+
+    def client(self, *agents):
+        """Often the limited user, if it has the permissions."""
+        return self.limited if set(agents) <= {*PERMITTED} and self.chance(0.6) else self.admin
+
+    def visible(self, client):
+        return PERMITTED if client is self.limited else AGENTS
+
+    # -- Both sides
+
+    def attempt(self, call, must=(), may=()):
+        """Returns the result of a call, or REJECTED.
+
+        It has to raise one of `must`, if there are any, and it may raise one of `may`.
+        """
+        try:
+            result = call()
+        except sdk.StatehouseError as error:
+            kind = type(error.cause if type(error) is sdk.TransactionAbortedError else error)
+            if kind not in (*must, *may):
+                raise
+            self.counts[kind.__name__] += 1
+            self.trace[-1] += f" -> {kind.__name__}"
+            return REJECTED
+        require(not must, f"the call returned {result!r}; expected an error of {must}")
+        return result
+
+    def trimmed(self, agent, at):
+        return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
+
+    def commit_mark(self, call, agent, mark, may=()):
+        """Runs a call that commits one mark."""
+        operation = writing.mark(mark, agent=agent)
+        reason = self.model.rejection(operation)
+        result = self.attempt(call, [ERRORS[reason]] if reason else [], may)
+        if result is not REJECTED:
+            self.model.commit(operation)
+            self.counts[type(mark).__name__.lower()] += 1
+        return result
+
+    def adopt(self, has_ttl=lambda key: False):
+        """Applies the commits that the oracle does not have yet; returns their operations."""
+        adopted = []
+        for event in self.admin.replay(start_ts=self.model.commit_ts + 1, everything=True):
+            operations = [
+                structs.replace(operation, ttl_us=int(has_ttl(operation.key)))
+                for operation in map(checks.operation_of, event.operations)
+            ]
+            committed = self.model.commit(*operations)
+            require(isinstance(committed, Committed), f"the oracle rejects {event}: {committed}")
+            check("commit_ts", event.commit_ts, committed.commit_ts)
+            check(
+                f"versions of {event}",
+                tuple(op.version for op in event.operations),
+                committed.versions,
+            )
+            adopted += operations
+        return adopted
+
+    def adopt_copies(self, target, source, at):
+        """Adopts a commit that copies values, with their ttls; returns the written values."""
+        operations = self.adopt(lambda key: self.model.has_ttl(source, key, at))
+        check("written agents", {operation.agent_id for operation in operations} - {target}, set())
+        return {op.key: value_of(op) for op in operations if not marks.is_mark(target, op.key)}
+
+    def read(self, agent, at):
+        key, prefix = self.key(agent), self.random.choice(PREFIXES)
+        client, verified = self.client(agent), self.chance(0.5)
+        checks.check_reads(client, self.model, agent, at, key, prefix, verified=verified)
+
+    def read_everything(self):
+        model = self.model
+        self.log("read everything")
+        for agent in filter(model.generations, AGENTS):
+            client, other = self.client(agent), self.agent()
+            labels = model.labels(NAMESPACE, agent, model.commit_ts)
+            for at in (None, self.point(agent), *(label.commit_ts for label in labels)):
+                self.read(agent, at)
+            checks.check_diff(self.client(agent, other), model, agent, self.point(agent), other)
+            for key in KEYS:
+                checks.check_history(client, model, agent, key, verified=self.chance(0.5))
+            for prefix in ("", self.random.choice(PREFIXES[2:])):
+                checks.check_replay(client, model, agent, prefix)
+            checks.check_blame(client, model, agent)
+            checks.check_explain(client, model, agent, self.key(agent))
+            checks.check_marks(client, model, agent, self.visible(client))
+        checks.check_agents(self.admin, model, AGENTS)
+        checks.check_agents(self.limited, model, PERMITTED)
+        checks.check_log(self.admin, model)
+
+    # -- Transactions
+
+    def write(self, agent=None):
+        agents = [agent or self.agent() for _ in range(self.random.choice([1, 1, 2, 4]))]
+        tx = self.client(*agents).begin_transaction()
+        operations = [self._add_operation(tx, agent) for agent in agents]
+        conditions = [self._add_condition(tx, agent) for agent in agents if self.chance(0.15)]
+        self.log("transaction", *map(_describe, operations), *conditions)
+        expected = self.model.commit(*operations, preconditions=conditions)
+        if not isinstance(expected, Committed):
+            error = ERRORS[expected] if isinstance(expected, Reason) else sdk.ConflictError
+            self.attempt(tx.commit, must=[error])
+            return
+        check("commit_ts", tx.commit(), expected.commit_ts)
+        check("versions", tuple(tx.versions), expected.versions)
+        results = [True if op.action == Action.CREATE else None for op in operations]
+        for result in expected.results:
+            results[result.place] = False if result.skipped else result.key or result.number
+        check("results", list(tx.results), results)
+        self.counts["transaction"] += 1
+
+    def _add_operation(self, tx, agent):
+        kind = self.random.choice(["write"] * 5 + ["delete", "append", "add", "create"])
+        key = "log/" if kind == "append" else self.key(agent)
+        ttl = TTL_S if self.chance(0.2) else None
+        options = {"agent": agent, "ttl_us": int(bool(ttl))}
+        if kind == "delete":
+            tx.delete(agent, key)
+            return writing.delete(key, agent=agent)
+        if kind == "add":
+            key = COUNTER if self.chance(0.9) else key
+            tx.add(agent, key, 3, ttl=ttl)
+            return writing.add(key, 3, **options)
+        value = {"shade": self.random.randrange(2), "text": self.text()}
+        value = self.random.randrange(1000) if key == COUNTER else value
+        getattr(tx, kind)(agent, key, value, ttl=ttl)
+        return getattr(writing, kind)(key, json.dumps(value).encode(), **options)
+
+    def _add_condition(self, tx, agent):
+        key, at = self.key(agent), self.point(agent)
+        record = self.model.record(agent, key, self.random.choice([at, None]))
+        option, expectation, number = self.random.choice(
+            [
+                ("version", Expectation.VERSION, record.version if record else 0),
+                ("unchanged_since", Expectation.UNCHANGED_SINCE, at),
+                ("absent", Expectation.ABSENT, 0),
+            ]
+        )
+        tx.require(agent, key, **{option: True if option == "absent" else number})
+        return writing.expect(key, expectation, number, agent=agent)
+
+    def put(self, call, agent, key, must=(), may=()):
+        """Runs `call(value)`, which writes one key."""
+        value = self.text()
+        self.log("put", agent, key, value)
+        if self.attempt(lambda: call(value), must, may) is not REJECTED:
+            self.model.commit(writing.write(key, json.dumps(value).encode(), agent=agent))
+
+    def race(self):
+        """A transaction reads, another step runs, and the transaction tries to commit."""
+        model, agent, target = self.model, self.agent(), self.agent()
+        key, prefix, is_scan = self.key(agent), self.random.choice(PREFIXES), self.chance(0.5)
+        tx, began = self.client(agent, target).begin_transaction(), model.commit_ts
+
+        def read_set():
+            if is_scan:
+                return checks.summaries(model.records(agent, prefix))
+            record = model.record(agent, key)
+            return record and (record.version, record.commit_ts)
+
+        self.log("a transaction reads", agent, f"{prefix}*" if is_scan else key)
+        before = read_set()
+        if is_scan:
+            check("scan in a transaction", checks.summaries(tx.scan_prefix(agent, prefix)), before)
+        else:
+            check("get in a transaction", tx.get(agent, key).value, model.state(agent).get(key))
+        step = self.random.choice([self.write, self.write, self.erase, self.replace, self.restore])
+        step(agent)
+        is_touched = any(
+            version.name[2].startswith(prefix if is_scan else key)
+            or version.name[2] in marks.FOR_EVER
+            for version in model.versions
+            if version.commit_ts > began
+        )
+
+        def commit(value):
+            tx.write(target, "m", value)
+            tx.commit()
+
+        conflict = [sdk.ConflictError]
+        self.put(commit, target, "m", conflict * (read_set() != before), conflict * is_touched)
+
+    # -- Forks, generations, labels, rules
+
+    def fork(self, name=None):
+        free = [agent for agent in AGENTS if not self.model.exists(agent)]
+        name = name or self.random.choice(free if free and self.chance(0.95) else AGENTS)
+        parent = self.agent() if self.chance(0.8) else self.random.choice(AGENTS)
+        at = self.point(parent) if self.chance(0.5) else self.model.commit_ts
+        client = self.client(parent, name)
+        self.log("fork", parent, "at", at, "as", name)
+        mark, may = marks.Fork(parent, at), self.trimmed(parent, at)
+        self.commit_mark(lambda: client.fork(parent, name, at), name, mark, may)
+
+    def remove(self, agent=None):
+        agent = agent or self.agent()
+        self.log("remove", agent)
+        self.commit_mark(lambda: self.client(agent).remove_agent(agent), agent, marks.Removal())
+
+    def replace(self, agent):
+        self.remove(agent)
+        self.fork(agent)
+
+    def label(self):
+        agent, name = self.agent(), self.random.choice("xy")
+        client, at = self.client(agent), 0 if self.chance(0.2) else self.point(agent)
+        self.log("label", agent, name, at or "deleted")
+        self.commit_mark(
+            lambda: client.label(agent, name, at) if at else client.delete_label(agent, name),
+            *(agent, marks.Label(name, at), self.trimmed(agent, at) if at else ()),
+        )
+
+    def set_rule(self):
+        agents, keys = self.random.choice(["", "", "a", "b"]), self.random.choice(["", "", "k"])
+        versions, keep_for = self.random.choice([(1, 0), (1, 0), (2, 0), (0, 3600), (0, 0)])
+        rule = marks.Rule(agents, keys, versions, keep_for * 10**6)
+        self.log(rule)
+        self.node.skip_log()
+        self.admin.set_retention(agents=agents, keys=keys, versions=versions, keep_for=keep_for)
+        self.model.commit(writing.mark(rule))
+        self.wait_for_retention()
+
+    def wait_for_retention(self):
+        """The next steps must not depend on how far a pass has come."""
+        self.node.wait_for_log("Retention finished a pass")
+        self.model.allow_trimming()
+
+    # -- Restore, revert, merge
+
+    def restore(self, agent=None):
+        model, agent = self.model, agent or self.agent()
+        at, prefix = self.point(agent), self.random.choice(PREFIXES)
+        then, now = model.state(agent, prefix, at), model.state(agent, prefix)
+        expected = {key: then.get(key) for key in then | now if then.get(key) != now.get(key)}
+        must = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
+        self.log("restore", agent, "at", at, repr(prefix))
+        client, may = self.client(agent), self.trimmed(agent, at)
+        result = self.attempt(lambda: client.restore(agent, at, prefix=prefix), must, may)
+        if result is not REJECTED:
+            self._check_copies("restore", self.adopt_copies(agent, agent, at), expected)
+
+    def revert(self):
+        model = self.model
+        writes = [v for v in model.versions if v.told and not marks.is_mark(*v.name[1:])]
+        if not writes:
+            return
+        chosen = self.random.choice(writes[-15:] if self.chance(0.7) else writes)
+        agent, commit_ts = chosen.name[1], chosen.commit_ts
+        keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
+        current = [model.record(agent, key) for key in keys]
+        must = [sdk.ConflictError for record in current if record.commit_ts != commit_ts]
+        must += [sdk.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)]
+        may = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
+        self.log("revert", agent, commit_ts)
+        client, before = self.client(agent), model.state(agent, at=commit_ts - 1)
+        if self.attempt(lambda: client.revert(agent, commit_ts), must, may) is not REJECTED:
+            written = self.adopt_copies(agent, agent, commit_ts - 1)
+            self._check_copies("revert", written, {key: before.get(key) for key in keys})
+
+    def _check_copies(self, what, written, expected):
+        check(f"the writes of the {what}", written, expected)
+        self.counts[what] += bool(written)
+
+    def merge(self):
+        model = self.model
+        existing = [agent for agent in AGENTS if model.exists(agent)]
+        roots = {agent: model.ancestry(model.generation(agent))[-1] for agent in existing}
+        pairs = [(source, target) for source in existing for target in existing if source != target]
+        related = [pair for pair in pairs if roots[pair[0]] is roots[pair[1]]]
+        if not pairs:
+            return
+        source, target = self.random.choice(related if related and self.chance(0.9) else pairs)
+        prefix, choice = self.random.choice(["", "", "k"]), self.random.choice(["source", "target"])
+        self.log("merge", source, "into", target, repr(prefix), "choose", choice)
+
+        def merge(**options):
+            return self.admin.merge(source, target, prefix=prefix, **options)
+
+        contained = model.contained(source) | model.contained(target)
+        # Retention may release a base that the two share only through a removed generation.
+        is_reused = any(model.generation(model.name_of(life)) is not life for life in contained)
+        may = [sdk.TrimmedError] if model.trimmable and is_reused else []
+        must = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
+        plan = self.attempt(lambda: merge(dry_run=True), must, may)
+        if plan is REJECTED:
+            return
+        is_first = not any(life in contained for _, life in model.merges)
+        self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
+        taken = [*plan.written, *(plan.conflicts if choice == "source" else ())]
+        expected = {change.key: model.state(source).get(change.key) for change in taken}
+        is_committed = merge(choose=choice).commit_ts is not None
+        self._check_copies("merge", self.adopt_copies(target, source, model.commit_ts), expected)
+        if is_committed:
+            model.note_merge(source, target, prefix)
+        again = merge(dry_run=True)
+        check("a repeated merge", (again.written, again.conflicts), ((), ()))
+
+    def _check_merge_plan(self, plan, source, target, prefix, *, is_first):
+        model = self.model
+        theirs, ours = model.state(source, prefix), model.state(target, prefix)
+        decisions = {change.key: "source" for change in plan.written}
+        decisions |= {conflict.key: "conflict" for conflict in plan.conflicts}
+        different = {key for key in theirs | ours if theirs.get(key) != ours.get(key)}
+        check("merged keys that do not differ", decisions.keys() - different, set())
+        for key in sorted(different):
+            values = theirs.get(key), ours.get(key)
+            bases = model.merge_bases(source, target, key)
+            allowed = {"target"} if values[0] in bases else set()
+            allowed |= {"source"} if values[1] in bases else set()
+            # After merges in both directions, or through third agents, there can be several bases.
+            allowed |= {"conflict"} if not allowed or not is_first else set()
+            if model.is_erased(source, key) or any(model.was_erased(key, base) for base in bases):
+                # An erased value reads as absent in a base, and must not delete or replace another.
+                allowed |= {"conflict"} | ({"target"} if values[0] is None else set())
+            decision = decisions.get(key, "target")
+            sides = f"source {values[0]}, target {values[1]}, bases {bases}"
+            require(decision in allowed, f"merge of {key!r}: {decision}, not {allowed}; {sides}")
+            self.counts[f"merged key: {decision}"] += 1
+
+    # -- Erasure
+
+    def erase(self, agent=None):
+        if not self.may_erase:
+            return
+        model, agent = self.model, agent or self.random.choice([self.agent(), *AGENTS])
+        scope = self.random.choice(
+            [{"key": self.key(agent)}] * 2 + [{"prefix": self.random.choice(PREFIXES[2:])}, {}]
+        )
+        mark = marks.Erasure(**scope, before=self.point(agent) if self.chance(0.25) else 0)
+        options = {"before": mark.before, "forks": self.chance(0.3), "everything": not scope}
+        options["remove"] = not (scope or mark.before) and self.chance(0.4)
+        client = self.client(agent)
+        self.log("erase", agent, scope, options, "as the limited user" * (client is self.limited))
+
+        def erase(**more):
+            return client.erase(agent, **scope, **options, **more)
+
+        named = [v for v in model.reachable(agent) if _is_selected(v, mark, model.commit_ts + 1)]
+        must = [sdk.NotFoundError] if scope and not named else []
+        must = must if model.generations(agent) else [sdk.AgentNotFoundError]
+        is_trimmable = scope and all(identity(version) in model.trimmable for version in named)
+        plan = self.attempt(
+            lambda: erase(dry_run=True), must, [sdk.NotFoundError] * bool(is_trimmable)
+        )
+        if plan is REJECTED:
+            self.attempt(erase, must or [sdk.NotFoundError])
+            return
+        before = mark.before or model.commit_ts + 1
+        covered = {identity(v) for v in named if v.kind and v.commit_ts < before}
+        kept = covered - model.trimmable.keys()
+        require(
+            len(kept) <= plan.version_count <= len(covered),
+            f"{plan.version_count} versions in the dry run; it covers {sorted(covered)}",
+        )
+        check("keys missing from the dry run", {key for _, key, *_ in kept} - {*plan.keys}, set())
+        result = erase(wait_s=0)
+        self._adopt_erasure(agent, mark, result, options)
+        self._check_remaining(agent, mark, result, self.visible(client))
+        check(
+            "the forks of the dry run",
+            [f.agent for f in plan.forks],
+            [f.agent for f in result.forks],
+        )
+        self.erasures.append(result.to_dict())
+        self.counts["erasure"] += 1
+
+    def _adopt_erasure(self, agent, mark, result, options):
+        model = self.model
+        expected = []
+        for name in [*(fork.agent for fork in result.forks), agent]:
+            expected.append(writing.mark(mark, agent=name))
+            if options["remove"] and model.exists(name):
+                expected.append(writing.mark(marks.Removal(), agent=name))
+        forks = {model.name_of(life) for life in model.descendants(agent) if options["forks"]}
+        check("erased agents that are no forks", {f.agent for f in result.forks} - forks, set())
+        check("the commits of the erasure", self.adopt(), expected)
+
+    def _check_remaining(self, agent, mark, result, visible):
+        """Every relative that stores a value under the erased keys is named, and no other agent."""
+        model, lives = self.model, self.model.generations(agent)
+        stored = [
+            version
+            for version in model.versions
+            if version.kind and _is_selected(version, mark, model.commit_ts + 1)
+        ]
+        inherited = {
+            identity(version)
+            for version in model.reachable(agent)
+            if _is_selected(version, mark, mark.before or result.commit_ts)
+        }
+        relatives = {*lives, *model.descendants(agent)}
+        relatives |= {life for pair in model.merges if {*pair} & {*lives} for life in pair}
+        holders = {
+            version.name[1]
+            for version in stored
+            if identity(version) not in model.trimmable
+            and (
+                identity(version) in inherited
+                or model.generation(version.name[1], version.commit_ts) in relatives
+            )
+        }
+        named = {copy.agent for copy in result.remaining}
+        check(f"copies that {result} omits", holders & {*visible} - named, set())
+        check("named without a copy", named - {version.name[1] for version in stored}, set())
+        check("named without permission", named - {*visible}, set())
+        require(result.incomplete or holders <= {*visible}, f"{holders} hold copies: {result}")
+
+    # -- Leases and effects
+
+    def take(self, lease, agent, name):
+        held = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
+        if self.attempt(lease.take, held) is REJECTED:
+            return False
+        mark = marks.Lease(name, "worker", LEASE_TTL_S * 10**6)
+        self.model.commit(writing.mark(mark, agent=agent))
+        require(not self.last_token or lease.token > self.last_token, f"token {lease.token}")
+        self.last_token = lease.token
+        self.counts["lease"] += 1
+        return True
+
+    def lease(self):
+        model, action = self.model, self.random.choice(["take", "take", "use", "use", "end"])
+        if action == "take" or not self.leases:
+            agent, name = self.agent(), self.random.choice("pq")
+            self.log("take lease", agent, name)
+            lease = self.client(agent).lease(agent, name, LEASE_TTL_S, wait_s=0, holder="worker")
+            if self.take(lease, agent, name):
+                self.leases[agent, name, model.commit_ts] = lease
+            return
+        (agent, name, taken_at), lease = self.random.choice(list(self.leases.items()))
+        self.log(action, "lease", agent, name, "of commit", taken_at)
+        if action == "end":
+            lost = [] if name in model.leases(agent) else [sdk.LeaseLostError]
+            if self.attempt(lambda: self.admin.end_lease(agent, name), lost) is not REJECTED:
+                model.commit(writing.mark(marks.Lease(name), agent=agent))
+            return
+
+        def write(value):
+            with self.admin.begin_transaction() as tx:
+                tx.require(lease)
+                tx.write(agent, "m", value)
+
+        is_held = model.leases(agent).get(name) == taken_at
+        self.put(write, agent, "m", [] if is_held else [sdk.LeaseLostError])
+
+    def claim(self):
+        agent, admin, stale = self.agent(), self.admin, [sdk.StaleOwnerError]
+        self.log("claim", agent)
+        claim = self.client(agent).claim(agent, LEASE_TTL_S, holder="worker")
+        self.take(claim, agent, "")
+        self.put(lambda value: admin.put(agent, "k", value), agent, "k", stale)
+        self.attempt(lambda: admin.remove_agent(agent), stale)
+        self.put(lambda value: admin.put(agent, "inbox/1", value), agent, "inbox/1")
+        self.put(lambda value: claim.put("k", value), agent, "k")
+        claim.give_back()
+        self.model.commit(writing.mark(marks.Lease(""), agent=agent))
+
+    def effect(self):
+        model, agent, name = self.model, self.agent(), self.random.choice(["charge", "mail"])
+        unknown, times_out = self.random.choice([None, "again"]), self.chance(0.25)
+        client, result, calls = self.client(agent), self.text(), []
+        self.log("effect", agent, name, f"{unknown=} {times_out=}", result)
+
+        def action():
+            calls.append(result)
+            if times_out:
+                raise TimeoutError
+            return result
+
+        def is_record(version):
+            return version.name[2] == f"effects/run/{name}"
+
+        own = [version for version in model.versions if version.name[1] == agent]
+        history = list(filter(is_record, own + model.generation(agent).versions))
+        records = [value_of(version) for version in history if version.kind]
+        results = [record["result"] for record in records if record["state"] == "done"]
+        # A removed fork's inherited records are not the name's own, but may still be found.
+        reachable = list(filter(is_record, model.reachable(agent)))
+        is_lost = any(v.erased or identity(v) in model.trimmable for v in reachable)
+        try:
+            outcome = client.effect(agent, "run", name, action, unknown=unknown)
+        except (TimeoutError, sdk.EffectUnknownError) as error:
+            outcome = error
+        self.adopt()
+        self.trace[-1] += f" -> {outcome!r:.40}"
+        if calls:
+            check("calls of the action", len(calls), 1)
+            require(not results, f"a finished effect ran again; its results: {results}")
+            require(not any(version.erased for version in history), "a lost effect ran again")
+            require(unknown or not records, "an interrupted effect ran again")
+            require(isinstance(outcome, TimeoutError) if times_out else outcome == result, outcome)
+            self.counts["effect"] += 1
+        elif isinstance(outcome, sdk.EffectUnknownError):
+            is_unknown = is_lost or (reachable and not results and not unknown)
+            require(is_unknown, f"{outcome!r}; its records: {records}")
+            if self.chance(0.5):
+                self.log("end the effect")
+                client.end_effect(agent, outcome.effect, result=result)
+                self.adopt()
+                check("the settled effect", client.effect(agent, "run", name, action), result)
+        else:
+            known = texts_of(reachable)
+            require(outcome in results or (not results and outcome[1:-1] in known), outcome)
+            self.counts["effect from its record"] += 1
+
+    # -- Watchers and permissions
+
+    def watch(self):
+        """A watcher that is already waiting receives the next commits."""
+        model, agent = self.model, self.agent()
+        self.put(lambda value: self.admin.put(agent, "k", value), agent, "k")
+        prefix, first = self.random.choice(["", "k"]), model.commit_ts
+        self.log("watch", agent, repr(prefix))
+        with closing(self.client(agent).watch(agent, prefix=prefix, after=first - 1)) as watcher:
+            check("the first event", next(watcher).commit_ts, first)
+            step = self.random.choice([self.write, self.erase, self.erase, self.remove])
+            step(self.random.choice([agent, (model.generation(agent).fork or [agent])[0]]))
+            self.put(lambda value: self.admin.put(agent, "k", value), agent, "k")
+            events = []
+            while not events or events[-1].commit_ts < model.commit_ts:
+                events.append(next(watcher))
+        expected = [
+            event
+            for at in range(first + 1, model.commit_ts + 1)
+            for event in model_history.events(model, at, NAMESPACE, agent, at, prefix=prefix)
+        ]
+        checks.check_events(f"watch of {agent!r}", model, events, expected)
+        self.counts["watch"] += 1
+
+    def trespass(self):
+        """The limited user neither reads nor changes any other agent, not even through a fork."""
+        user, own = self.limited, self.random.choice(PERMITTED)
+        other = self.random.choice([agent for agent in AGENTS if agent not in PERMITTED])
+        at = self.point(other)
+        calls = {
+            "get": lambda: user.get_state(other, "k", at=at),
+            "history": lambda: list(user.history(other, "k")),
+            "replay": lambda: list(user.replay(other)),
+            "replay all": lambda: list(user.replay()),
+            "diff": lambda: user.diff(own, other=other),
+            "put": lambda: user.put(other, "k", 1),
+            "fork from": lambda: user.fork(other, own, at),
+            "fork to": lambda: user.fork(own, other),
+            "merge": lambda: user.merge(other, own),
+            "remove": lambda: user.remove_agent(other),
+            "erase": lambda: user.erase(other, everything=True),
+            "dry run": lambda: user.erase(other, everything=True, dry_run=True),
+        }
+        for name in self.random.sample(list(calls), 3):
+            self.log("as the limited user:", name, other, own)
+            self.attempt(calls[name], [sdk.NotPermittedError])
+
+
+def _is_selected(version, erasure, before):
+    return version.is_selected(erasure.key, erasure.prefix, before)
+
+
+def _describe(operation):
+    action = Action(operation.action).name.lower() if operation.kind else "delete"
+    ttl = " with a ttl" if operation.ttl_us else ""
+    return f"[{action} {operation.agent_id} {operation.key} {operation.value.decode()}{ttl}]"

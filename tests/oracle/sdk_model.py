@@ -1,0 +1,238 @@
+"""Extends the oracle with what a client sees beyond the engine: ttls, leases, retention, merges."""
+
+from __future__ import annotations
+
+import json
+from itertools import chain
+
+from statehouse.core import marks
+from statehouse.core.model import Committed, Kind
+from tests.oracle import merge_model
+from tests.oracle.model import Model
+from tests.oracle.model_refusals import refusal
+from tests.oracle.writing import transaction
+
+NAMESPACE = "default"
+
+
+def value_of(record):
+    """The decoded value of a record or version; None if it holds none."""
+    return json.loads(record.value) if record and record.kind == Kind.JSON else None
+
+
+def identity(version):
+    """Is the same for a version and for the copies that forks inherit."""
+    return (*version.name[1:], version.commit_ts, version.version)
+
+
+class SdkModel(Model):
+    """One namespace. Time passes in days: values expire and history is trimmed overnight."""
+
+    def __init__(self):
+        super().__init__()
+        self.with_ttl = set()  # (agent, key, commit_ts) of the writes that had a ttl
+        self.written = {}  # identity -> the value, even if it was erased since
+        self.highest_undone = 0  # `restore --at` does not lower the highest version
+        self.horizon = 0  # the last commit of the previous day
+        self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
+        self.changes = [merge_model.Cell()]
+        self.cells = {}  # life -> [(commit_ts, merge_model.Agent)]
+        self.merges = []  # (source life, target life)
+
+    def highest_version(self):
+        return max(super().highest_version(), self.highest_undone)
+
+    # -- Writing
+
+    def commit(self, *operations, preconditions=()):
+        """Returns `Committed`, a tuple of conflicts, or the `Reason` for a rejection."""
+        made = transaction(*operations, sequence=1, preconditions=preconditions)
+        first = len(self.versions)
+        result = refusal(self, made) or self._commit(made, 0)
+        if isinstance(result, Committed):
+            self._track_ttls(operations, result)
+            for version in self.versions[first:]:
+                self._track_change(version)
+        return result
+
+    def rejection(self, *operations):
+        """The `Reason` why these operations would be rejected; None if they would commit."""
+        return refusal(self, transaction(*operations, sequence=1))
+
+    def _track_ttls(self, operations, committed):
+        results = {result.place: result for result in committed.results}
+        for place, operation in enumerate(operations):
+            result = results.get(place)
+            if not (result and result.skipped):
+                write = operation.agent_id, (result and result.key) or operation.key, self.commit_ts
+                (self.with_ttl.add if operation.ttl_us else self.with_ttl.discard)(write)
+
+    def _track_change(self, version):
+        namespace, agent, key = version.name
+        if namespace != NAMESPACE or (marks.is_mark(agent, key) and key != marks.FORK):
+            return
+        life = self.generation(agent)
+        if key == marks.FORK:
+            cells = self._cells_at(self.generation(*life.fork), life.fork[1])
+        else:
+            cells = self._cells_at(life, self.commit_ts)
+            self.written[identity(version)] = value_of(version)
+            cells.write(key, len(self.changes), value_of(version))
+            self.changes.append(cells.cell(key))
+        self.cells.setdefault(life, []).append((self.commit_ts, cells))
+
+    # -- Reading
+
+    def generation(self, agent, at=None):
+        return self.life(NAMESPACE, agent, self.commit_ts if at is None else at)
+
+    def generations(self, agent):
+        return [life for life in self.lives.get((NAMESPACE, agent), []) if life.begun]
+
+    def exists(self, agent):
+        return self.lives_now(NAMESPACE, agent)
+
+    def record(self, agent, key, at=None):
+        at = self.commit_ts if at is None else at
+        return self.get((NAMESPACE, agent, key), at, self.commit_ts)
+
+    def records(self, agent, prefix="", at=None):
+        at = self.commit_ts if at is None else at
+        return self.scan(NAMESPACE, agent, prefix, at, self.commit_ts)
+
+    def state(self, agent, prefix="", at=None):
+        return {record.key: value_of(record) for record in self.records(agent, prefix, at)}
+
+    def is_erased(self, agent, key, at=None):
+        record = self.record(agent, key, at)
+        return bool(record and record.erased)
+
+    def ancestry(self, life):
+        """The generation itself, then those that it descends from."""
+        return [life, *self.ancestry(self.generation(*life.fork))] if life.fork else [life]
+
+    def descendants(self, agent):
+        """The generations that descend from any generation of a name."""
+        own = set(self.generations(agent))
+        lives = chain.from_iterable(self.lives.values())
+        return [life for life in lives if not own.isdisjoint(self.ancestry(life)[1:])]
+
+    def was_erased(self, key, value):
+        """Whether this value of a key was erased anywhere."""
+        lives = chain.from_iterable(self.lives.values())
+        versions = chain.from_iterable(life.versions for life in lives)
+        return any(
+            v.erased and (v.name[2], self.written[identity(v)]) == (key, value) for v in versions
+        )
+
+    def name_of(self, life):
+        return next(name[1] for name, lives in self.lives.items() if life in lives)
+
+    def reachable(self, agent):
+        """The versions that any generation of a name wrote or inherited."""
+        return list(chain.from_iterable(life.versions for life in self.generations(agent)))
+
+    def leases(self, agent):
+        """The commit_ts at which each held lease was taken, by name. Forks inherit none."""
+        life = self.generation(agent)
+        latest = {
+            version.name[2].removeprefix(marks.LEASE): version
+            for version in life.versions
+            if version.name[2].startswith(marks.LEASE) and version.commit_ts >= life.begun
+        }
+        return {name: version.commit_ts for name, version in latest.items() if version.kind}
+
+    def has_ttl(self, agent, key, at=None):
+        """Whether the agent itself wrote this value with a ttl. Forks inherit none."""
+        record = self.record(agent, key, at)
+        is_own = record and record.commit_ts >= self.generation(agent, at).begun
+        return bool(is_own and record.kind and (agent, key, record.commit_ts) in self.with_ttl)
+
+    # -- Retention
+
+    def rules(self):
+        """The rules that are set, the one that takes precedence first."""
+        latest = {v.name[2]: v for v in self.versions if v.name[1] == marks.RULES}
+        rules = [
+            marks.rule_of(key, version.kind, version.value)
+            for key, version in latest.items()
+            if version.kind
+        ]
+        return sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))
+
+    def allow_trimming(self):
+        """Notes the versions that the rules need not keep, now that `horizon` is a day ago."""
+        rules = self.rules()
+        for (namespace, agent), lives in self.lives.items():
+            if namespace != NAMESPACE or agent == marks.RULES:
+                continue
+            for life, successor in zip(lives, [*lives[1:], None], strict=True):
+                removed_at = successor.after if successor else 0
+                own = [version for version in life.versions if version.commit_ts >= life.begun]
+                for version in own:
+                    rule = next((rule for rule in rules if rule.holds(*version.name[1:])), None)
+                    if rule and not rule.keeps_all and version.name[2] not in marks.FOR_EVER:
+                        self._allow_trimming(version, own, rule, removed_at)
+
+    def _allow_trimming(self, version, own, rule, removed_at):
+        later = [v for v in own if v.name == version.name and v.version > version.version]
+        ended_at = later[0].commit_ts if later else removed_at
+        if 0 < ended_at <= self.horizon and (removed_at or len(later) >= rule.versions):
+            self.trimmable[identity(version)] = ended_at
+
+    def may_be_trimmed(self, agent, at):
+        """Whether a read of the agent at this point may raise TrimmedError."""
+        life = self.generation(agent, at)
+        labels = self.labels(NAMESPACE, agent, self.commit_ts)
+        # The label of a merge names a point of its source.
+        own = [label for label in labels if not label.name.startswith("merged")]
+        if any(
+            label.commit_ts == at and label.set_at >= self.generation(agent).begun for label in own
+        ):
+            return False
+        # The engine knows up to where it has trimmed a name, but not which keys.
+        names = {self.name_of(ancestor) for ancestor in self.ancestry(life)[1:]} | {agent}
+        return any(name in names and at < end for (name, *_), end in self.trimmable.items())
+
+    # -- Merges
+
+    def _cells_at(self, life, at):
+        if at < life.begun and life.fork:
+            return self._cells_at(self.generation(*life.fork), min(at, life.fork[1]))
+        states = [cells for commit_ts, cells in self.cells.get(life, []) if commit_ts <= at]
+        return states[-1].copy() if states else merge_model.Agent()
+
+    def merge_bases(self, source, target, key):
+        """The values of the latest changes to a key that both agents have seen."""
+        sides = [self._cells_at(self.generation(name), self.commit_ts) for name in (source, target)]
+        common = sides[0].cell(key).seen & sides[1].cell(key).seen
+        older = set().union(*(self.changes[number].seen - {number} for number in common))
+        return [self.changes[number].value for number in common - older]
+
+    def contained(self, agent):
+        """The generations whose changes may have reached the agent, by forks and merges."""
+        found, pending = set(), [self.generation(agent)]
+        while pending:
+            if (life := pending.pop()) not in found:
+                found.add(life)
+                pending += self.ancestry(life)
+                pending += [source for source, target in self.merges if target is life]
+        return found
+
+    def note_merge(self, source, target, prefix):
+        """The last commit was a merge: the target has now seen what the source had."""
+        source_life, target_life = self.generation(source), self.generation(target)
+        self.merges.append((source_life, target_life))
+        theirs = self._cells_at(source_life, self.commit_ts)
+        before = self._cells_at(target_life, self.commit_ts - 1)
+        after = self._cells_at(target_life, self.commit_ts)
+        for key, incoming in theirs.cells.items():
+            old, new = before.cell(key), after.cell(key)
+            if not key.startswith(prefix) or incoming.change in old.seen:
+                continue
+            if old.change in incoming.seen and new.value == incoming.value:
+                after.cells[key] = incoming
+            else:
+                after.cells[key] = merge_model.merge(incoming, new, "target", len(self.changes))
+                self.changes.append(after.cell(key))
+        self.cells[target_life].append((self.commit_ts, after))
