@@ -3,12 +3,14 @@
 The copy is a checkpoint: mostly links to tables of the database, which never change. Nobody waits
 for it, and it costs no room but that of tables which the database drops meanwhile. So it also
 works on a full node, where reclaiming.py aborts it before those tables use up the reserve.
+An erasure waits for the copies that may hold its values, and aborts only those that have stalled.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
@@ -34,10 +36,14 @@ _log = Log("backup")
 
 _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
+_STALLED_S: Final = 60.0
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """The end of a table holds its properties, among them who made it and its number there."""
 _TABLE: Final = ".sst"
 _READ_BY_ROCKSDB: Final = (_TABLE, ".log", "CURRENT", "MANIFEST", "OPTIONS")
+
+_active_at_s: dict[Path, float] = {}
+"""When each running copy last made progress, by its directory."""
 
 
 async def copy_state(
@@ -48,9 +54,11 @@ async def copy_state(
     known: the fingerprints of files to leave out.
     """
     directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
+    _active_at_s[directory] = time.monotonic()
     making = asyncio.ensure_future(call_in_thread(lambda: _make(store, directory), "copy"))
     try:
         while not (await asyncio.wait((making,), timeout=_QUIET_S))[0]:
+            _active_at_s[directory] = time.monotonic()
             yield None
         try:
             copy = making.result()
@@ -63,8 +71,10 @@ async def copy_state(
                 continue
             pieces = _pieces(directory / file.name, file.size_bytes)
             while piece := await asyncio.to_thread(next, pieces, b""):
+                _active_at_s[directory] = time.monotonic()
                 yield piece
     finally:
+        del _active_at_s[directory]
         # A thread that still makes the copy cannot be stopped.
         making.add_done_callback(lambda _: _remove(directory))
 
@@ -85,6 +95,12 @@ def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
     for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
         if directory in copies:
             _remove_tree(directory)
+
+
+def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
+    """Aborts the backups among these copies that nobody has read for a while."""
+    since_s = time.monotonic() - _STALLED_S
+    remove_copies(settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s])
 
 
 def remove_copies_that_use_space(settings: ClusterSettings) -> None:
@@ -138,8 +154,8 @@ def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
         except FileNotFoundError:
             raise Failure(
                 Reason.NOT_READY,
-                "the copy was aborted, because values were erased or the node's disk was about to "
-                "fill up; copy the state again",
+                "the copy was aborted, because it had stalled while an erasure waited for it, or "
+                "the node's disk was about to fill up; copy the state again",
             ) from None
         if len(piece) < piece_bytes:
             raise OSError(f"{path} ends before byte {size_bytes}")

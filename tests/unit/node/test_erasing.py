@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.errors import Failure
 from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Erasure
+from statehouse_server.node.checkpoint import copy_state
 from statehouse_server.node.erasure import Erasing
 from statehouse_server.node.waiting import start_work
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
@@ -177,10 +179,37 @@ def test_erasure_waits_for_snapshots_and_unfinished_backups(follower, tmp_path, 
     assert follower.holds(secret)
     assert not follower.store.erased_through
     if copy.suffix:
-        copy.rename(copy.with_suffix(""))  # The backup's copy is complete, and can be removed.
+        # The backup's copy is complete, and nobody reads it.
+        copy.rename(copy.with_suffix(""))
     else:
         shutil.rmtree(copy)
     follower.confirm(commit_ts)
+    assert not follower.holds(secret)
+
+
+@pytest.mark.parametrize("pause_s", [59, 61])
+def test_a_backup_delays_the_confirmation_unless_it_stalls(
+    follower, tmp_path, monkeypatch, pause_s
+):
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("statehouse_server.node.checkpoint.time", clock)
+    secret = follower.write_secret("k")
+    (tmp_path / "outgoing").mkdir()
+
+    async def back_up():
+        async for part in copy_state(follower.store, _settings(tmp_path), ()):
+            if isinstance(part, bytes):
+                clock.now_s += pause_s
+                commit_ts = follower.erase(key="k")
+                if pause_s > 60:
+                    follower.confirm(commit_ts)
+                else:
+                    follower.advance()
+                    assert not follower.store.erased_through
+
+    with pytest.raises(Failure, match="it had stalled") if pause_s > 60 else nullcontext():
+        asyncio.run(back_up())
+    follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)
 
 
