@@ -1,6 +1,6 @@
 # Three nodes on one machine: docker compose -f deploy/compose.yaml up --build
-# `secure` first makes certificates, in a volume, and new ones with each `up`. Add your agents here,
-# with that volume and with STATEHOUSE_CREDENTIALS as below: it is all they need.
+# `secure` creates certificates in a volume, and renews them on every `up`. To add an agent,
+# give its service that volume and STATEHOUSE_CREDENTIALS as below.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
 x-node: &node

@@ -1,23 +1,23 @@
-# Three nodes. Make their certificates first, and keep the folder `secure`:
+# A three-node cluster. Create the certificates first, and keep the directory `secure`:
 #   statehousectl secure init statehouse-0=statehouse-0.statehouse \
 #     statehouse-1=statehouse-1.statehouse statehouse-2=statehouse-2.statehouse
 #   for node in 0 1 2; do
 #     kubectl create secret generic statehouse-$node --from-file=secure/statehouse-$node; done
 #   kubectl create secret generic statehouse-admin --from-file=secure/admin.toml
 # Then set your image below, and: kubectl apply -f deploy/kubernetes.yaml
-# Agents in the same namespace mount a secret with the file of a user, and name the file in
-# STATEHOUSE_CREDENTIALS.
+# Agents in the same namespace mount a secret with a user's credentials file, and set
+# STATEHOUSE_CREDENTIALS to its path.
 apiVersion: v1
 kind: Service
 metadata: {name: statehouse}
 spec:
   clusterIP: None
-  # Nodes find each other before they can serve.
+  # Nodes must resolve each other before they become ready.
   publishNotReadyAddresses: true
   selector: {app: statehouse}
   ports: [{name: clients, port: 50051}, {name: peers, port: 51051}, {name: metrics, port: 9464}]
 ---
-# Nodes prove who they are; still, nobody else needs to reach the port between them.
+# Defense in depth: peers use mutual TLS, but only other nodes need to reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: statehouse}
@@ -27,7 +27,7 @@ spec:
     - {from: [{podSelector: {matchLabels: {app: statehouse}}}]}
     - {ports: [{port: 50051}, {port: 9464}]}
 ---
-# A drain takes one node at a time, and waits while another is down.
+# Keeps quorum during a drain: evicts one node at a time, and waits while another is down.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: statehouse}
@@ -41,9 +41,9 @@ metadata: {name: statehouse}
 spec:
   serviceName: statehouse
   replicas: 3
-  # At the very first start all three must meet.
+  # Bootstrapping the cluster needs all three nodes running at once.
   podManagementPolicy: Parallel
-  # An upgrade goes on to the next one once this one has caught up.
+  # Gives each node time to catch up before a rolling upgrade restarts the next.
   minReadySeconds: 15
   selector: {matchLabels: {app: statehouse}}
   template:
@@ -74,8 +74,8 @@ spec:
             - {name: STATEHOUSE_SECURE, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
             # For `kubectl exec`.
             - {name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/admin.toml}
-          # No livenessProbe: a node that cannot go on ends itself, and one that waits for a majority
-          # must live until the others are back.
+          # No livenessProbe: a node exits by itself on a fatal error, and one that is waiting
+          # for a quorum must keep running until the others are back.
           readinessProbe: {httpGet: {path: /readyz, port: 9464, scheme: HTTPS}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:

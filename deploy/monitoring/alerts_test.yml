@@ -13,25 +13,25 @@ tests:
       - {series: 'statehouse_peer_connected{job="a",instance="n1",peer="n3"}', values: '1x20 0x40'}
       - {series: 'statehouse_peer_behind_entries{job="a",instance="n1",peer="n2"}', values: '0x5 5000x55'}
     alert_rule_test:
-      - {eval_time: 4m, alertname: StatehouseOneLossFromStopping, exp_alerts: []}
-      - {eval_time: 4m, alertname: StatehouseMemberLost, exp_alerts: []}
+      - {eval_time: 4m, alertname: StatehouseQuorumAtRisk, exp_alerts: []}
+      - {eval_time: 4m, alertname: StatehouseMemberDown, exp_alerts: []}
       - {eval_time: 14m, alertname: StatehouseNoLeader, exp_alerts: []}
-      - {eval_time: 14m, alertname: StatehouseNotSeen, exp_alerts: []}
+      - {eval_time: 14m, alertname: StatehouseDown, exp_alerts: []}
       - eval_time: 14m
-        alertname: StatehouseOneLossFromStopping
+        alertname: StatehouseQuorumAtRisk
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
-            exp_annotations: {summary: "One more lost node stops all writes of a."}
+            exp_annotations: {summary: "a will lose quorum if one more node fails."}
       - eval_time: 14m
-        alertname: StatehouseMemberLost
+        alertname: StatehouseMemberDown
         exp_alerts:
           - exp_labels: {severity: warning, job: a, peer: n3}
-            exp_annotations: {summary: "No other node reaches n3: start it again, or replace it."}
+            exp_annotations: {summary: "No other node can reach n3: restart or replace it."}
       - eval_time: 14m
-        alertname: StatehouseMemberBehind
+        alertname: StatehouseReplicationLag
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1, peer: n2}
-            exp_annotations: {summary: "n2 is 5000 log entries behind: look at its disk and its log."}
+            exp_annotations: {summary: "n2 is 5000 log entries behind: check its disk and its logs."}
   - name: clusters of one and of two nodes are as safe as they can be
     interval: 15s
     input_series:
@@ -40,7 +40,7 @@ tests:
       - {series: 'statehouse_voters{job="two",instance="n1"}', values: '2x60'}
       - {series: 'statehouse_voters_connected{job="two",instance="n1"}', values: '2x60'}
     alert_rule_test:
-      - {eval_time: 14m, alertname: StatehouseOneLossFromStopping, exp_alerts: []}
+      - {eval_time: 14m, alertname: StatehouseQuorumAtRisk, exp_alerts: []}
   - name: no majority confirms a node's history
     interval: 15s
     input_series:
@@ -52,7 +52,7 @@ tests:
         alertname: StatehouseHistoryNotConfirmed
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
-            exp_annotations: {summary: "No majority has confirmed the history of n1 for ten minutes: run statehousectl verify."}
+            exp_annotations: {summary: "No quorum has confirmed the history of n1 for ten minutes: run statehousectl verify."}
   - name: nobody leads
     interval: 15s
     input_series:
@@ -64,7 +64,7 @@ tests:
         alertname: StatehouseNoLeader
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
-            exp_annotations: {summary: "a has no leader and takes no writes. Bring nodes back until a majority is up."}
+            exp_annotations: {summary: "a has no leader and cannot accept writes. Restart nodes until it has a quorum."}
   - name: a disk is full, all nodes are gone, commits are refused
     interval: 15s
     input_series:
@@ -79,17 +79,17 @@ tests:
         alertname: StatehouseDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
-            exp_annotations: {summary: "The data disk of n1 is full: it takes no writes until some is free again."}
+            exp_annotations: {summary: "The data disk of n1 is full: writes are rejected until space is freed."}
       - eval_time: 9m
-        alertname: StatehouseNotSeen
+        alertname: StatehouseDown
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "No node answers Prometheus: all are down, or http_listen is not set."}
+            exp_annotations: {summary: "No node can be scraped: all are down, or http_listen is not set."}
       - eval_time: 9m
-        alertname: StatehouseCommitsRefused
+        alertname: StatehouseCommitsRejected
         exp_alerts:
           - exp_labels: {severity: warning, job: a, outcome: storage_full}
-            exp_annotations: {summary: "a refuses commits: storage_full."}
+            exp_annotations: {summary: "a is rejecting commits: storage_full."}
   - name: a defect, and calls that fail while others succeed
     interval: 15s
     input_series:
@@ -99,18 +99,18 @@ tests:
       - {series: 'statehouse_requests_total{job="b",instance="n1",method="StateService/Get",code="OK"}', values: '0+90x60'}
       - {series: 'statehouse_requests_total{job="b",instance="n1",method="StateService/Get",code="ABORTED"}', values: '0+90x60'}
     alert_rule_test:
-      - {eval_time: 9m, alertname: StatehouseFault, exp_alerts: []}
-      - {eval_time: 4m, alertname: StatehouseRequestsFail, exp_alerts: []}
+      - {eval_time: 9m, alertname: StatehouseInternalErrors, exp_alerts: []}
+      - {eval_time: 4m, alertname: StatehouseHighErrorRate, exp_alerts: []}
       - eval_time: 14m
-        alertname: StatehouseFault
+        alertname: StatehouseInternalErrors
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1, method: StateService/Get}
-            exp_annotations: {summary: "StateService/Get failed by a fault of n1: its log has the cause. Report it."}
+            exp_annotations: {summary: "StateService/Get failed with an internal error on n1: see its logs, and report a bug."}
       - eval_time: 14m
-        alertname: StatehouseRequestsFail
+        alertname: StatehouseHighErrorRate
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
-            exp_annotations: {summary: "a fails more than one call in twenty: the dashboard shows which, and with what code."}
+            exp_annotations: {summary: "a is failing more than 5% of requests: the dashboard shows the methods and status codes."}
   - name: all nodes of one cluster are gone
     interval: 15s
     input_series:
@@ -121,19 +121,19 @@ tests:
       - {series: 'statehouse_build_info{job="b",instance="n1"}', values: '1x40'}
     alert_rule_test:
       - eval_time: 9m
-        alertname: StatehouseNotSeen
+        alertname: StatehouseDown
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
-            exp_annotations: {summary: "No node of a answers Prometheus: all are down, or http_listen is not set."}
+            exp_annotations: {summary: "No node of a can be scraped: all are down, or http_listen is not set."}
   - name: a certificate ends two weeks and ten minutes after the beginning
     interval: 15s
     input_series:
       - {series: 'statehouse_certificate_end_timestamp_seconds{job="a",instance="n1"}', values: '1210200x60'}
       - {series: 'statehouse_certificate_end_timestamp_seconds{job="a",instance="n2"}', values: '31536000x60'}
     alert_rule_test:
-      - {eval_time: 9m, alertname: StatehouseCertificateEnds, exp_alerts: []}
+      - {eval_time: 9m, alertname: StatehouseCertificateExpiring, exp_alerts: []}
       - eval_time: 11m
-        alertname: StatehouseCertificateEnds
+        alertname: StatehouseCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1}
-            exp_annotations: {summary: "The certificate of n1 ends within two weeks: statehousectl secure renew."}
+            exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl secure renew."}
