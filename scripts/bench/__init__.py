@@ -1,1 +1,1 @@
-"""Measures Statehouse beside other stores: the parts of scripts/bench.py."""
+"""Benchmarks Statehouse against other stores; the entry point is scripts/bench.py."""

@@ -1,10 +1,9 @@
-"""The client process of the bench: connects to one system, does its work, tells what it measured.
+"""The benchmark's client process: runs the workloads against one system and prints samples.
 
     python -m scripts.bench.client < job
 
-A job comes as JSON on the standard input; each sample goes out as a line of JSON as soon as it is
-there. The system is seen from outside only: a name, an address, the processes whose processor time
-is read. An error of any call ends the process: a figure over failed calls is none.
+The job is read as JSON from standard input, and each sample is printed as one line of JSON. Any
+failed call ends the process, because results that include errors are meaningless.
 """
 
 from __future__ import annotations
@@ -17,46 +16,43 @@ import sys
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from scripts.bench import processes
-from scripts.bench.figures import Sample, sample_of
-from scripts.bench.load import Window, by_tasks, by_threads
-from scripts.bench.work import COMMIT, GET_AT, MIXED, REPLAY, SMALL_BYTES, Work
-
-if TYPE_CHECKING:
-    from scripts.bench.clients.interface import BlockingClient, Client
-    from scripts.bench.load import Call
+from scripts.bench.clients.interface import BlockingClient, Client
+from scripts.bench.load import Call, Window, by_tasks, by_threads
+from scripts.bench.stats import Sample, sample_of
+from scripts.bench.workloads import COMMIT, GET_AT, MIXED, REPLAY, SMALL_BYTES, Workload
 
 KEYS = 1000
-FILLERS = 64
-"""Callers that write what is there before anything is measured."""
+PRELOAD_CONCURRENCY = 64
+"""Concurrent callers that load the initial data."""
 
-PART = 100
-"""Events of the history that are handed over at once."""
+HISTORY_BATCH = 100
+"""History events written per call."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What one client process is to do with one system in one round."""
+    """What one client process runs against one system in one round."""
 
     system: str
     address: str
     server_pids: list[int]
-    works: list[Work]
+    workloads: list[Workload]
     warm_up_s: float
     measure_s: float
     history_events: int
-    history_is_there: bool
+    history_exists: bool
 
     @classmethod
     def from_json(cls, text: str) -> Job:
         job = json.loads(text)
-        return cls(**{**job, "works": [Work(**work) for work in job["works"]]})
+        return cls(**{**job, "workloads": [Workload(**workload) for workload in job["workloads"]]})
 
 
 def value_of(size_bytes: int) -> bytes:
-    """Bytes no system can store in less: the same in every run."""
+    """Return deterministic, incompressible bytes."""
     return random.Random(size_bytes).randbytes(size_bytes)
 
 
@@ -66,7 +62,7 @@ def keys_of(value_bytes: int) -> list[str]:
 
 
 class Bench:
-    """The work of one job on one open client."""
+    """Runs one job on an open client."""
 
     def __init__(self, client: Client, job: Job) -> None:
         self._client = client
@@ -74,54 +70,60 @@ class Bench:
         self._point: Any = None
 
     async def prepare(self) -> None:
-        """Writes every key, takes the point the past is read at, and writes every key again."""
-        sizes = {work.value_bytes for work in self._job.works if work.kind != REPLAY}
-        for again in (False, True):
-            if again:
+        """Write every key, record the point for as-of reads, then write every key again."""
+        sizes = {
+            workload.value_bytes for workload in self._job.workloads if workload.kind != REPLAY
+        }
+        for is_second_pass in (False, True):
+            if is_second_pass:
                 self._point = await self._client.now()
             for size_bytes in sorted(sizes):
                 value = value_of(size_bytes)
-                await _at_once(
+                await _run_concurrently(
                     partial(self._client.commit, key, value) for key in keys_of(size_bytes)
                 )
-        if not self._job.history_is_there and any(w.kind == REPLAY for w in self._job.works):
+        if not self._job.history_exists and any(w.kind == REPLAY for w in self._job.workloads):
             value = value_of(SMALL_BYTES)
             events = range(self._job.history_events)
-            parts = [events[first : first + PART] for first in events[::PART]]
-            await _at_once(partial(self._client.add_history, part, value) for part in parts)
+            batches = [events[first : first + HISTORY_BATCH] for first in events[::HISTORY_BATCH]]
+            await _run_concurrently(
+                partial(self._client.add_history, batch, value) for batch in batches
+            )
 
-    async def measure(self, work: Work) -> Sample:
-        """One sample."""
-        if work.kind == REPLAY:
-            return await self._replay(work)
+    async def measure(self, workload: Workload) -> Sample:
+        """Run one workload and return its sample."""
+        if workload.kind == REPLAY:
+            return await self._replay(workload)
         usage = processes.Usage(self._job.server_pids)
         window = Window(self._job.warm_up_s, self._job.measure_s, on_edge=usage.read)
-        if work.threads:
+        if workload.threads:
             module = _module(self._job.system)
             with module.BlockingClient(self._job.address) as client:
-                calls = [_blocking_commit(client, work, seed) for seed in range(work.callers)]
-                # This process has nothing else to do meanwhile.
+                calls = [
+                    _blocking_commit(client, workload, seed) for seed in range(workload.callers)
+                ]
+                # Blocking the event loop is fine: nothing else runs on it.
                 by_threads(calls, window)
         else:
-            await by_tasks([self._call(work, seed) for seed in range(work.callers)], window)
-        return sample_of(work, window.took_s, window.lasted_s, usage.spent())
+            await by_tasks([self._call(workload, seed) for seed in range(workload.callers)], window)
+        return sample_of(workload, window.latencies_s, window.lasted_s, usage.spent())
 
-    def _call(self, work: Work, seed: int) -> Call:
+    def _call(self, workload: Workload, seed: int) -> Call:
         choose = random.Random(seed).choice
         keys, value, client, point = (
-            keys_of(work.value_bytes),
-            value_of(work.value_bytes),
+            keys_of(workload.value_bytes),
+            value_of(workload.value_bytes),
             self._client,
             self._point,
         )
-        writes = work.kind == COMMIT or (work.kind == MIXED and seed % 2 == 0)
+        writes = workload.kind == COMMIT or (workload.kind == MIXED and seed % 2 == 0)
         if writes:
             return lambda: client.commit(choose(keys), value)
-        if work.kind == GET_AT:
+        if workload.kind == GET_AT:
             return lambda: client.get_at(choose(keys), point)
         return lambda: client.get(choose(keys))
 
-    async def _replay(self, work: Work) -> Sample:
+    async def _replay(self, workload: Workload) -> Sample:
         events = self._job.history_events
         usage = processes.Usage(self._job.server_pids)
         usage.read()
@@ -130,26 +132,28 @@ class Bench:
         lasted_s = time.perf_counter() - began_s
         usage.read()
         if read_bytes != events * SMALL_BYTES:
-            raise RuntimeError(f"the replay of {events} events gave {read_bytes} bytes of values")
-        return sample_of(work, [], lasted_s, usage.spent(), count=events)
+            raise RuntimeError(
+                f"the replay of {events} events returned {read_bytes} bytes of values"
+            )
+        return sample_of(workload, [], lasted_s, usage.spent(), count=events)
 
 
-def _blocking_commit(client: BlockingClient, work: Work, seed: int) -> Any:
+def _blocking_commit(client: BlockingClient, workload: Workload, seed: int) -> Any:
     choose = random.Random(seed).choice
-    keys, value = keys_of(work.value_bytes), value_of(work.value_bytes)
+    keys, value = keys_of(workload.value_bytes), value_of(workload.value_bytes)
     return lambda: client.commit(choose(keys), value)
 
 
-async def _at_once(calls: Any) -> None:
-    """Makes all calls, so many at a time."""
-    waiting = iter(calls)
+async def _run_concurrently(calls: Any) -> None:
+    """Make all calls with bounded concurrency."""
+    pending = iter(calls)
 
     async def fill() -> None:
-        for call in waiting:
+        for call in pending:
             await call()
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(FILLERS):
+        for _ in range(PRELOAD_CONCURRENCY):
             group.create_task(fill())
 
 
@@ -158,13 +162,13 @@ def _module(system: str) -> Any:
 
 
 async def run(job: Job) -> None:
-    """Prepares, measures what the system can do, and prints the samples."""
+    """Load the data, run the workloads that the system supports, and print the samples."""
     async with _module(job.system).Client(job.address) as client:
         bench = Bench(client, job)
         await bench.prepare()
-        for work in job.works:
-            if work.kind in client.kinds:
-                sample = await bench.measure(work)
+        for workload in job.workloads:
+            if workload.kind in client.kinds:
+                sample = await bench.measure(workload)
                 print(json.dumps(sample.to_dict()), flush=True)
 
 

@@ -1,9 +1,8 @@
-"""The measure of a failover: for how long no commit is acknowledged once the leader is dead.
+"""Measures failover time: how long no commit is acknowledged after the leader is lost.
 
-A few callers commit one thing after the other in a process of their own and note when each was
-acknowledged. The leader dies (SIGKILL: the others see its connections close) or falls silent
-(SIGSTOP: they see nothing, as when its machine is lost); the time without commits that follows is
-the figure. The moments of both processes are those of one machine's monotonic clock.
+A client process commits continuously and records when each commit is acknowledged. The leader
+either dies (SIGKILL: its connections close) or hangs (SIGSTOP: they stay open, as when its host is
+lost). Both processes use the same monotonic clock.
 """
 
 from __future__ import annotations
@@ -13,40 +12,43 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from statistics import median
 
-from scripts.bench.failures import BenchFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from scripts.bench.servers.interface import Replicated
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.servers.interface import Replicated
 
 ROOT = Path(__file__).resolve().parents[2]
 BEFORE_S = 1.0
 END_TIMEOUT_S = 60.0
+MEDIAN_S_MAX, WORST_S_MAX = 2.0, 4.0
+"""Guarantee G8: the failover time of Statehouse after its leader dies."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """A way to lose the leader, and how long clients go on afterwards."""
+    """A failure mode of the leader, and how long the client keeps running afterwards."""
 
     signal: int
     after_s: float
 
 
-LOSSES = {"dies": Loss(signal.SIGKILL, 4.0), "falls silent": Loss(signal.SIGSTOP, 8.0)}
+LOSSES = {"dies": Loss(signal.SIGKILL, 5.0), "hangs": Loss(signal.SIGSTOP, 8.0)}
 
 
 def measure(system: str, server: Replicated, loss: Loss, times: int) -> list[float]:
-    """Seconds without commits, of so many losses; the server runs and goes on running."""
-    return [_one(system, server, loss) for _ in range(times)]
+    """Return the seconds without commits for each of `times` failovers of a running cluster."""
+    return [_measure_once(system, server, loss) for _ in range(times)]
 
 
-def _one(system: str, server: Replicated, loss: Loss) -> float:
+def meets_guarantee(failovers_s: Sequence[float]) -> bool:
+    return median(failovers_s) <= MEDIAN_S_MAX and max(failovers_s) <= WORST_S_MAX
+
+
+def _measure_once(system: str, server: Replicated, loss: Loss) -> float:
     with subprocess.Popen(
         [sys.executable, "-m", "scripts.bench.failover_client", system, server.addresses],
         stdin=subprocess.PIPE,
@@ -55,23 +57,25 @@ def _one(system: str, server: Replicated, loss: Loss) -> float:
         cwd=ROOT,
     ) as client:
         try:
-            # It says a line when its first commit is acknowledged.
+            # The client prints a line after its first acknowledged commit.
             if client.stdout is None or not client.stdout.readline():
-                raise BenchFailed(f"{system}: the client ended before its first commit")
+                raise BenchmarkError(f"{system}: the client exited before its first commit")
             time.sleep(BEFORE_S)
             lost_s = time.monotonic()
             number = server.lose_leader(loss.signal)
             time.sleep(loss.after_s)
-            told, _ = client.communicate("", timeout=END_TIMEOUT_S)
+            output, _ = client.communicate("", timeout=END_TIMEOUT_S)
         finally:
             client.kill()
     server.revive(number)
-    return silence_s(json.loads(told), lost_s)
+    return silence_s(json.loads(output), lost_s)
 
 
 def silence_s(acknowledged_s: Sequence[float], lost_s: float) -> float:
-    """The longest time without an acknowledgement after the loss; raises BenchFailed."""
+    """Return the longest gap between acknowledgements after the loss; raise BenchmarkError."""
     ordered = sorted(acknowledged_s)
     if not ordered or ordered[0] >= lost_s or ordered[-1] <= lost_s:
-        raise BenchFailed("no commit was acknowledged on both sides of the loss")
-    return max(later - max(one, lost_s) for one, later in pairwise(ordered) if later > lost_s)
+        raise BenchmarkError("no commit was acknowledged on both sides of the loss")
+    return max(
+        later - max(earlier, lost_s) for earlier, later in pairwise(ordered) if later > lost_s
+    )

@@ -1,9 +1,9 @@
-"""The client process of a failover: commits until its standard input ends, notes each success.
+"""The failover benchmark's client process: commits until its standard input closes.
 
     python -m scripts.bench.failover_client SYSTEM ADDRESSES
 
-Says a line when the first commit is acknowledged, and at the end the monotonic moment of every one.
-How a client comes over the loss of a node is its own business.
+Prints a line after the first acknowledged commit, and on exit the monotonic time of every
+acknowledgement.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import sys
 import time
 
 from scripts.bench.client import value_of
-from scripts.bench.work import SMALL_BYTES
+from scripts.bench.workloads import SMALL_BYTES
 
 CALLERS = 4
 
 
 async def run(system: str, addresses: str) -> None:
-    """Commits until nothing more is to be read."""
+    """Commit until standard input closes."""
     module = importlib.import_module(f"scripts.bench.clients.{system}")
     acknowledged_s: list[float] = []
     ended = asyncio.Event()

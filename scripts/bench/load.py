@@ -1,8 +1,8 @@
-"""The load: callers that ask, wait for the answer and ask again, and what each answer took.
+"""A closed-loop load generator that records the latency of each call.
 
-Callers run through a warm-up, then a window in which answers count, without a stop between the two.
-The next request of a caller leaves when its answer is there (a closed loop), so a slow system gets
-less load, not a queue. It knows calls only as functions, and no system.
+Callers run through a warm-up and then, without a pause, through the measurement window. Each sends
+its next request when it has the previous response, so a slow system gets less load instead of a
+growing queue.
 """
 
 from __future__ import annotations
@@ -10,54 +10,50 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 Call = Callable[[], Awaitable[object]]
 BlockingCall = Callable[[], object]
 
 CALLERS_END_TIMEOUT_S = 60.0
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 @dataclass(slots=True)
 class Window:
-    """When answers count, and what those that came in it took; it closes after the first one."""
+    """The measurement window and its latencies. It stays open until at least one call completes."""
 
     warm_up_s: float
     measure_s: float
     on_edge: Callable[[], None] = lambda: None
-    """Called as the window opens and as it closes."""
-    counts: bool = False
-    over: bool = False
+    """Called when the window opens and when it closes."""
+    is_open: bool = False
+    is_finished: bool = False
     opened_s: float = 0.0
     closed_s: float = 0.0
-    took_s: list[float] = field(default_factory=list)
+    latencies_s: list[float] = field(default_factory=list)
 
     @property
     def lasted_s(self) -> float:
         return self.closed_s - self.opened_s
 
     def run(self) -> Iterator[float]:
-        """Opens and closes; yields how long to wait before it is asked on."""
+        """Open and close the window, yielding how long the caller should sleep in between."""
         yield self.warm_up_s
         self.on_edge()
-        self.counts, self.opened_s = True, time.perf_counter()
+        self.is_open, self.opened_s = True, time.perf_counter()
         yield self.measure_s
-        # Where nothing was answered there is no figure, and a disk may take longer than the window.
-        while not self.took_s and time.perf_counter() < self.opened_s + CALLERS_END_TIMEOUT_S:
-            yield LOOK_S
-        self.counts, self.closed_s = False, time.perf_counter()
+        # A slow disk can outlast the window, and a sample needs at least one response.
+        while not self.latencies_s and time.perf_counter() < self.opened_s + CALLERS_END_TIMEOUT_S:
+            yield POLL_INTERVAL_S
+        self.is_open, self.closed_s = False, time.perf_counter()
         self.on_edge()
-        self.over = True
+        self.is_finished = True
 
 
 async def by_tasks(calls: list[Call], window: Window) -> None:
-    """Runs each call as a task over and over; the first that fails ends all, with its error."""
+    """Repeat each call in its own task; the first error cancels all of them."""
 
     async def timer() -> None:
         for wait_s in window.run():
@@ -66,42 +62,44 @@ async def by_tasks(calls: list[Call], window: Window) -> None:
     async with asyncio.TaskGroup() as group:
         group.create_task(timer())
         for call in calls:
-            group.create_task(_ask(call, window))
+            group.create_task(_call_repeatedly(call, window))
 
 
-async def _ask(call: Call, window: Window) -> None:
-    while not window.over:
-        asked_s = time.perf_counter()
+async def _call_repeatedly(call: Call, window: Window) -> None:
+    while not window.is_finished:
+        started_s = time.perf_counter()
         await call()
-        if window.counts:
-            window.took_s.append(time.perf_counter() - asked_s)
+        if window.is_open:
+            window.latencies_s.append(time.perf_counter() - started_s)
 
 
 def by_threads(calls: list[BlockingCall], window: Window) -> None:
-    """Runs each call in a thread over and over; the first error is raised when all have ended."""
+    """Repeat each call in its own thread; raise the first error after all have stopped."""
     errors: list[Exception] = []
 
-    def ask(call: BlockingCall) -> None:
+    def call_repeatedly(call: BlockingCall) -> None:
         try:
-            while not window.over:
-                asked_s = time.perf_counter()
+            while not window.is_finished:
+                started_s = time.perf_counter()
                 call()
-                if window.counts:
-                    window.took_s.append(time.perf_counter() - asked_s)
+                if window.is_open:
+                    window.latencies_s.append(time.perf_counter() - started_s)
         except Exception as error:
             errors.append(error)
 
-    threads = [threading.Thread(target=ask, args=(call,), daemon=True) for call in calls]
+    threads = [
+        threading.Thread(target=call_repeatedly, args=(call,), daemon=True) for call in calls
+    ]
     for thread in threads:
         thread.start()
     for wait_s in window.run():
         time.sleep(wait_s)
         if errors:
-            window.over = True
+            window.is_finished = True
             break
     for thread in threads:
         thread.join(CALLERS_END_TIMEOUT_S)
         if thread.is_alive():
-            raise TimeoutError(f"a caller got no answer in {CALLERS_END_TIMEOUT_S:g} s")
+            raise TimeoutError(f"a caller got no response in {CALLERS_END_TIMEOUT_S:g} s")
     if errors:
         raise errors[0]

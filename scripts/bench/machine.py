@@ -1,4 +1,4 @@
-"""What is told of the machine the bench ran on, the cost of a sync of its disk included."""
+"""Describes the benchmark machine, including its fsync latency."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ SYNC_BYTES = 4096
 
 
 def describe(folder: Path) -> dict[str, str]:
-    """Processors, memory, system, and the disk below the folder, as lines for the reader."""
+    """Describe the CPUs, memory, operating system and the disk that holds the directory."""
     return {
-        "processors": f"{os.cpu_count()} x {_processor()}",
+        "CPUs": f"{os.cpu_count()} x {_cpu_model()}",
         "memory": f"{_memory_bytes() / 2**30:.0f} GiB",
         "system": f"Linux {platform.release()}, Python {platform.python_version()}",
         "disk": f"{_file_system(folder)}, fdatasync of 4 KiB: {_sync_us(folder):.0f} us (median)",
     }
 
 
-def _processor() -> str:
+def _cpu_model() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
@@ -34,11 +34,11 @@ def _memory_bytes() -> int:
 
 
 def _file_system(folder: Path) -> str:
-    """The type of the mounted file system that is nearest above the folder."""
+    """Return the type of the file system that contains the directory."""
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
-    within = folder.resolve()
-    above = [fields for fields in mounts if within.is_relative_to(fields[1])]
-    return max(above, key=lambda fields: len(fields[1]))[2] if above else "unknown"
+    resolved = folder.resolve()
+    parents = [fields for fields in mounts if resolved.is_relative_to(fields[1])]
+    return max(parents, key=lambda fields: len(fields[1]))[2] if parents else "unknown"
 
 
 def _sync_us(folder: Path) -> float:

@@ -6,38 +6,36 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, NamedTuple
 
-from scripts.bench.failures import BenchFailed
-from scripts.bench.mixed_client import KEYS, MANY, Done, Load
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.mixed_client import KEYS, MANY, Load, LoadResult
 from statehouse import Statehouse
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-_KEYS_AT_ONCE = 1000
+_KEYS_PER_COMMIT = 1000
 _START_S = 0.2
-"""Time to tell all clients when they start."""
+"""Time allowed for sending the start time to all clients."""
 
 
 def fill(address: str, *, long: bool = True) -> None:
-    """Writes what the loads read; unless `long`, without the keys of long scans and replays."""
+    """Load the data; with `long=False`, skip the keys for long scans and replays."""
     with Statehouse(address) as client:
         for agent, count in KEYS.items():
-            for first in range(0, count if long or agent != MANY else 0, _KEYS_AT_ONCE):
+            for first in range(0, count if long or agent != MANY else 0, _KEYS_PER_COMMIT):
                 with client.begin_transaction() as tx:
-                    for key in range(first, min(first + _KEYS_AT_ONCE, count)):
+                    for key in range(first, min(first + _KEYS_PER_COMMIT, count)):
                         tx.write(agent, f"k{key:06}", {"n": key})
 
 
-def together(
+def run_concurrently(
     address: str, *loads: Load, measure_s: float, warm_up_s: float = 1.0
-) -> tuple[Done, ...]:
-    """Runs loads at the same time, each in a process of its own.
+) -> tuple[LoadResult, ...]:
+    """Run the loads concurrently, each in its own process.
 
-    Raises BenchFailed if a call of any load fails.
+    Raises BenchmarkError if any call fails.
     """
     job = {"address": address, "warm_up_s": warm_up_s, "measure_s": measure_s}
     command = [sys.executable, "-m", "scripts.bench.mixed_client"]
@@ -51,7 +49,7 @@ def together(
         for load in loads
     ]
     try:
-        # All have connected before any begins. Of one that has failed, this reads the end.
+        # Wait until all have connected. For a failed client, this reads end of file.
         for process in processes:
             _pipe(process.stdout).readline()
         start_at_s = time.time() + _START_S
@@ -65,70 +63,70 @@ def together(
             process.wait()
     for load, report in zip(loads, reports, strict=True):
         if not report:
-            raise BenchFailed(f"{load} failed beside other loads: its error is above")
-    return tuple(Done(**json.loads(report)) for report in reports)
+            raise BenchmarkError(f"{load} failed; see its error above")
+    return tuple(LoadResult(**json.loads(report)) for report in reports)
 
 
 def _pipe(pipe: IO[str] | None) -> IO[str]:
     if pipe is None:
-        raise BenchFailed("a client was started without a pipe")
+        raise BenchmarkError("a client was started without a pipe")
     return pipe
 
 
-class Finding(NamedTuple):
-    """One figure of the mixed load and what it must not exceed, or fall below."""
+class BoundCheck(NamedTuple):
+    """A measured value and its upper or lower bound."""
 
-    what: str
+    description: str
     value: float
     bound: float
     unit: str
     at_least: bool = False
 
     @property
-    def holds(self) -> bool:
+    def is_met(self) -> bool:
         return self.value >= self.bound if self.at_least else self.value <= self.bound
 
     def __str__(self) -> str:
-        sign, verdict = "≥" if self.at_least else "≤", "yes" if self.holds else "**no**"
-        return (
-            f"| {self.what} | {sign} {self.bound:g}{self.unit} | {self.value:.3g}{self.unit} | "
-            f"{verdict} |"
-        )
+        sign, verdict = "≥" if self.at_least else "≤", "yes" if self.is_met else "**no**"
+        target, measured = f"{sign} {self.bound:g}{self.unit}", f"{self.value:.3g}{self.unit}"
+        return f"| {self.description} | {target} | {measured} | {verdict} |"
 
 
-HEADER = "| beside other loads | to reach | reached | |\n|---|---|---|---|"
+HEADER = "| mixed load | target | measured | |\n|---|---|---|---|"
 _GET, _WRITER, _WRITERS = Load("get"), Load("commit"), Load("commit", 16)
-_BESIDE_GETS = ("list", "scan", "snapshot", "blame", "long scan", "replay", "large commit")
+_INTERFERING_KINDS = ("list", "scan", "snapshot", "blame", "long scan", "replay", "large commit")
 
 
-def measure(address: str, *, measure_s: float, followers: int = 1000) -> Iterator[Finding]:
-    """Measures every bound on a filled cluster; raises BenchFailed if a call fails."""
-    yield from _lists_beside_a_writer(address, measure_s)
-    yield from _writers_beside(address, Load("long scan", 2), 0.7, measure_s)
-    yield from _writers_beside(address, Load("replay", 2), 0.7, measure_s)
-    yield from _writers_beside(address, Load("follow", followers), 0.5, measure_s)
-    together(address, _WRITER, Load("list", 150), measure_s=measure_s)
-    yield Finding("errors of 150 readers and a writer", 0, 0, "")
-    for kind in _BESIDE_GETS:
-        (alone,) = together(address, _GET, measure_s=measure_s)
-        beside, _ = together(address, _GET, Load(kind), measure_s=measure_s)
-        what = f"get, p99.9, beside one {kind} (alone: {alone.p999_ms:.1f} ms)"
-        yield Finding(what, beside.p999_ms, 100, " ms")
+def measure(address: str, *, measure_s: float, watchers: int = 1000) -> Iterator[BoundCheck]:
+    """Measure every bound on a loaded cluster; raise BenchmarkError if a call fails."""
+    yield from _lists_with_a_writer(address, measure_s)
+    yield from _writers_with(address, Load("long scan", 2), 0.7, measure_s)
+    yield from _writers_with(address, Load("replay", 2), 0.7, measure_s)
+    yield from _writers_with(address, Load("watch", watchers), 0.5, measure_s)
+    run_concurrently(address, _WRITER, Load("list", 150), measure_s=measure_s)
+    yield BoundCheck("errors of 150 readers and a writer", 0, 0, "")
+    for kind in _INTERFERING_KINDS:
+        (alone,) = run_concurrently(address, _GET, measure_s=measure_s)
+        concurrent, _ = run_concurrently(address, _GET, Load(kind), measure_s=measure_s)
+        description = f"get, p99.9, with one {kind} (alone: {alone.p999_ms:.1f} ms)"
+        yield BoundCheck(description, concurrent.p999_ms, 100, " ms")
 
 
-def _lists_beside_a_writer(address: str, measure_s: float) -> Iterator[Finding]:
+def _lists_with_a_writer(address: str, measure_s: float) -> Iterator[BoundCheck]:
     readers = Load("list", 16)
-    (writer_alone,) = together(address, _WRITER, measure_s=measure_s)
-    (lists_alone,) = together(address, readers, measure_s=measure_s)
-    writer, lists = together(address, _WRITER, readers, measure_s=measure_s)
-    kept = writer.per_second / writer_alone.per_second
-    yield Finding(f"rate of a writer beside {readers}", kept, 0.5, "x", at_least=True)
-    longer = lists_alone.per_second / lists.per_second
-    yield Finding(f"time of {readers} beside the writer", longer, 1.5, "x")
+    (writer_alone,) = run_concurrently(address, _WRITER, measure_s=measure_s)
+    (lists_alone,) = run_concurrently(address, readers, measure_s=measure_s)
+    writer, lists = run_concurrently(address, _WRITER, readers, measure_s=measure_s)
+    ratio = writer.per_second / writer_alone.per_second
+    yield BoundCheck(f"throughput of a writer with {readers}", ratio, 0.5, "x", at_least=True)
+    slowdown = lists_alone.per_second / lists.per_second
+    yield BoundCheck(f"time of {readers} with the writer", slowdown, 1.5, "x")
 
 
-def _writers_beside(address: str, other: Load, bound: float, measure_s: float) -> Iterator[Finding]:
-    (alone,) = together(address, _WRITERS, measure_s=measure_s)
-    beside, _ = together(address, _WRITERS, other, measure_s=measure_s)
-    kept = beside.per_second / alone.per_second
-    yield Finding(f"rate of 16 writers beside {other}", kept, bound, "x", at_least=True)
+def _writers_with(
+    address: str, other: Load, bound: float, measure_s: float
+) -> Iterator[BoundCheck]:
+    (alone,) = run_concurrently(address, _WRITERS, measure_s=measure_s)
+    concurrent, _ = run_concurrently(address, _WRITERS, other, measure_s=measure_s)
+    ratio = concurrent.per_second / alone.per_second
+    yield BoundCheck(f"throughput of 16 writers with {other}", ratio, bound, "x", at_least=True)

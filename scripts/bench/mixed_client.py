@@ -1,9 +1,9 @@
-"""One client process of the mixed load: repeats one kind of call for a while and reports on it.
+"""A client process of the mixed benchmark: repeats one kind of call and reports latencies.
 
     python -m scripts.bench.mixed_client JOB
 
-It says when it has connected and is told when to start, so that several begin together. An error
-of any call ends it: there are no figures over errors.
+It prints a line once connected and then reads its start time, so that several clients start
+together. Any failed call ends the process.
 """
 
 from __future__ import annotations
@@ -16,19 +16,16 @@ import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 from statehouse_proto.v2 import state_pb2
 
-from scripts.bench.load import Window, by_tasks
+from scripts.bench.load import Call, Window, by_tasks
 from statehouse import AsyncStatehouse
 
-if TYPE_CHECKING:
-    from scripts.bench.load import Call
-
 FEW, MANY, OTHER = "few keys", "many keys", "other"
-"""Agents with 10,000 keys, with 200,000, and with those of writers and plain gets."""
+"""Agents with 10,000 keys, with 200,000 keys, and with the keys of commits and gets."""
 KEYS = {FEW: 10_000, MANY: 200_000, OTHER: 64}
 _REPLAY = "/statehouse.v2.StateService/Replay"
 
@@ -45,8 +42,8 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """What the calls of a load took."""
+class LoadResult:
+    """Throughput and latencies of one load."""
 
     calls: int
     per_second: float
@@ -55,18 +52,18 @@ class Done:
     worst_ms: float
 
 
-def report(took_s: list[float], lasted_s: float) -> Done:
-    """The figures of a window; zeros if no call ended in it."""
-    ordered = sorted(took_s) or [0.0]
+def report(latencies_s: list[float], lasted_s: float) -> LoadResult:
+    """Summarize a window; all zeros if no call completed in it."""
+    ordered = sorted(latencies_s) or [0.0]
 
     def quantile_ms(share: float) -> float:
         return ordered[min(int(share * len(ordered)), len(ordered) - 1)] * 1000
 
     quantiles = [quantile_ms(share) for share in (0.5, 0.999, 1)]
-    return Done(len(took_s), len(took_s) / lasted_s, *quantiles)
+    return LoadResult(len(latencies_s), len(latencies_s) / lasted_s, *quantiles)
 
 
-# -- The kinds of calls; `number` is the caller's
+# -- The calls; `number` identifies the caller
 
 
 async def _commit(client: AsyncStatehouse, number: int) -> None:
@@ -113,7 +110,7 @@ async def _replay(client: AsyncStatehouse, number: int) -> None:
 
 def _check(agent: str, count: int) -> None:
     if count != KEYS[agent]:
-        raise RuntimeError(f"a read of {KEYS[agent]} keys gave {count}")
+        raise RuntimeError(f"a read of {KEYS[agent]} keys returned {count}")
 
 
 _CALLS = {
@@ -127,7 +124,7 @@ _CALLS = {
     "blame": _blame,
     "replay": _replay,
 }
-KINDS = (*_CALLS, "follow")
+KINDS = (*_CALLS, "watch")
 
 
 async def _repeat(address: str, load: Load, window: Window) -> None:
@@ -140,8 +137,8 @@ async def _repeat(address: str, load: Load, window: Window) -> None:
         await by_tasks(calls, window)
 
 
-async def _follow(address: str, load: Load, window: Window) -> None:
-    """Follows the namespace on streams of their own; counts the messages of all."""
+async def _watch(address: str, load: Load, window: Window) -> None:
+    """Watch the namespace on one stream per caller and count all messages."""
     async with AsyncStatehouse(address) as client:
         status = await client.cluster_status()
     request = state_pb2.ReplayRequest(follow=True, namespace="default")
@@ -156,8 +153,8 @@ async def _follow(address: str, load: Load, window: Window) -> None:
                 connected.add(stream)
                 if len(connected) == load.callers:
                     all_connected.set()
-            if window.counts:
-                window.took_s.append(0.0)
+            if window.is_open:
+                window.latencies_s.append(0.0)
 
     async with grpc.aio.insecure_channel(status.leader_address) as channel:
         open_stream = channel.unary_stream(_REPLAY)
@@ -177,7 +174,7 @@ async def _follow(address: str, load: Load, window: Window) -> None:
 
 
 async def _start() -> None:
-    """Returns when all loads begin."""
+    """Wait for the common start time."""
     print("connected", flush=True)
     start_at_s = float(await asyncio.to_thread(sys.stdin.readline))
     await asyncio.sleep(max(0.0, start_at_s - time.time()))
@@ -186,9 +183,9 @@ async def _start() -> None:
 async def run(job: dict[str, Any]) -> None:
     """Runs one load and prints its report."""
     load, window = Load(**job["load"]), Window(job["warm_up_s"], job["measure_s"])
-    work = _follow if load.kind == "follow" else _repeat
-    await work(job["address"], load, window)
-    print(json.dumps(asdict(report(window.took_s, window.lasted_s))), flush=True)
+    workload = _watch if load.kind == "watch" else _repeat
+    await workload(job["address"], load, window)
+    print(json.dumps(asdict(report(window.latencies_s, window.lasted_s))), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,24 +1,17 @@
-"""The plots: SVG files drawn from results, the same bytes for the same results.
-
-Text stays text, so the files are small and can be searched. It computes nothing itself, and is the
-only part of the bench that needs matplotlib.
-"""
+"""Draws reproducible SVG plots of the results. Only this module needs matplotlib."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from matplotlib import pyplot
 
-from scripts.bench.figures import P50, P99, RATE
+from scripts.bench.results import Results
+from scripts.bench.stats import P50, P99, RATE
 from scripts.bench.tables import NAMES
 from scripts.bench.targets import OURS
-from scripts.bench.work import CALLERS, COMMIT, GET, Work
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from scripts.bench.results import Results
+from scripts.bench.workloads import CALLERS, COMMIT, GET, Workload
 
 COLOURS = {
     "statehouse": "#1f6f8b",
@@ -47,7 +40,7 @@ BARS_WIDTH = 0.8
 
 
 def draw(results: Results, folder: Path) -> list[Path]:
-    """Draws every plot the results suffice for; returns the files."""
+    """Draw every plot for which there are results; return the files."""
     folder.mkdir(parents=True, exist_ok=True)
     drawn = []
     pyplot.switch_backend("svg")
@@ -56,7 +49,7 @@ def draw(results: Results, folder: Path) -> list[Path]:
             figure, axes = pyplot.subplots()
             if plot(results, axes):
                 path = folder / f"{name}.svg"
-                # Without a date the file changes only when the figures do.
+                # Omit the date so that the file changes only when the results do.
                 figure.savefig(path, metadata={"Date": None})
                 drawn.append(path)
             pyplot.close(figure)
@@ -64,12 +57,12 @@ def draw(results: Results, folder: Path) -> list[Path]:
 
 
 def commit_rates(results: Results, axes: Any) -> bool:
-    axes.set_title("Durable commits a second, 200 B")
+    axes.set_title("Durable commits per second, 200 B")
     return _bars(results, axes, COMMIT)
 
 
 def get_rates(results: Results, axes: Any) -> bool:
-    axes.set_title("Linearizable gets a second, 200 B")
+    axes.set_title("Linearizable gets per second, 200 B")
     return _bars(results, axes, GET)
 
 
@@ -87,25 +80,25 @@ def commit_latency(results: Results, axes: Any) -> bool:
 
 
 def ratios(results: Results, axes: Any) -> bool:
-    axes.set_title("Statehouse to etcd: answers a second, same round")
+    axes.set_title("Throughput relative to etcd, same round")
     axes.axhline(1.0, color="#555555", linewidth=0.8)
     for kind, line in ((COMMIT, "-"), (GET, "--")):
         points = {}
         for callers in CALLERS:
-            work = Work(kind, callers)
-            if (ratio := results.ratio(RATE, (OURS, work), ("etcd", work))) is not None:
+            workload = Workload(kind, callers)
+            if (ratio := results.ratio(RATE, (OURS, workload), ("etcd", workload))) is not None:
                 points[callers] = ratio.median
         _line(axes, points, line, COLOURS[OURS], kind)
-    axes.set_ylabel("times etcd")
+    axes.set_ylabel("ratio to etcd")
     axes.set_ylim(bottom=0)
     return _by_callers(axes)
 
 
 def _bars(results: Results, axes: Any, kind: str) -> bool:
-    systems = [one for one in results.samples if _points(results, one, kind, RATE)]
+    systems = [system for system in results.samples if _points(results, system, kind, RATE)]
     width = BARS_WIDTH / max(1, len(systems))
-    for place, system in enumerate(systems):
-        offset = (place - (len(systems) - 1) / 2) * width
+    for index, system in enumerate(systems):
+        offset = (index - (len(systems) - 1) / 2) * width
         for callers, rate in _points(results, system, kind, RATE).items():
             axes.bar(
                 CALLERS.index(callers) + offset,
@@ -119,19 +112,21 @@ def _bars(results: Results, axes: Any, kind: str) -> bool:
 
 
 def _points(results: Results, system: str, kind: str, measure: str) -> dict[int, float]:
-    """The median by callers, where it was measured."""
-    found = {callers: results.spread(system, Work(kind, callers), measure) for callers in CALLERS}
-    return {callers: spread.median for callers, spread in found.items() if spread is not None}
+    """Return the median for each measured number of callers."""
+    spreads = {
+        callers: results.spread(system, Workload(kind, callers), measure) for callers in CALLERS
+    }
+    return {callers: spread.median for callers, spread in spreads.items() if spread is not None}
 
 
 def _line(axes: Any, points: dict[int, float], line: str, colour: str, label: str | None) -> None:
     if points:
-        places = [CALLERS.index(callers) for callers in points]
-        axes.plot(places, points.values(), line, marker="o", color=colour, label=label)
+        positions = [CALLERS.index(callers) for callers in points]
+        axes.plot(positions, points.values(), line, marker="o", color=colour, label=label)
 
 
 def _by_callers(axes: Any) -> bool:
-    """Labels what all plots share; whether there is anything to see."""
+    """Add the x axis and the legend; return whether anything was plotted."""
     axes.set_xlabel("callers of one client process")
     axes.set_xticks(range(len(CALLERS)), [str(callers) for callers in CALLERS])
     labels = dict(zip(*reversed(axes.get_legend_handles_labels()), strict=True))

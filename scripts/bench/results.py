@@ -1,31 +1,25 @@
-"""The results of a run: what was measured of whom on what, its comparisons, and its JSON.
-
-It knows no system but by name, and says nothing of how figures are shown.
-"""
+"""The results of a benchmark run, with comparisons and JSON serialization."""
 
 from __future__ import annotations
 
 import json
 import re
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING
 
-from scripts.bench.figures import Sample, Spread, spread_of
-
-if TYPE_CHECKING:
-    from scripts.bench.work import Work
+from scripts.bench.stats import Sample, Spread, spread_of
+from scripts.bench.workloads import Workload
 
 FORMAT = 1
 _INNERMOST = re.compile(r"\{[^{}]*\}")
 
 
-class UnknownFormat(ValueError):
-    """The file was written by another release of the bench."""
+class UnknownFormatError(ValueError):
+    """The file was written by an incompatible version of the benchmark."""
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """Who was measured, and how it ran."""
+    """The version and configuration of a benchmarked system."""
 
     version: str
     setup: str
@@ -33,67 +27,86 @@ class System:
 
 @dataclass
 class Results:
-    """Everything one run found. `machine` and `settings` are names and values for the reader."""
+    """All results of one run. `machine` and `settings` are for display only."""
 
     machine: dict[str, str]
     settings: dict[str, str]
     systems: dict[str, System] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
     samples: dict[str, list[Sample]] = field(default_factory=dict)
-    """Of each system, in the order of the rounds."""
+    """Per system, in round order."""
     failovers_s: dict[str, dict[str, list[float]]] = field(default_factory=dict)
-    """Of each way to lose the leader and each system: seconds without commits, of every loss."""
+    """Seconds without commits for each failover, by failure mode and system."""
 
     def others(self) -> Spread | None:
-        """The share of the processors that others used while something was measured."""
-        shares = [sample.others for done in self.samples.values() for sample in done]
+        """Return the fraction of CPU that unrelated processes used during measurements."""
+        shares = [
+            sample.others
+            for samples_of_system in self.samples.values()
+            for sample in samples_of_system
+        ]
         return spread_of(shares) if shares else None
 
-    def works(self) -> list[Work]:
-        """Every kind of work that anybody did, in the order first done."""
-        return list(dict.fromkeys(s.work for done in self.samples.values() for s in done))
+    def workloads(self) -> list[Workload]:
+        """Return the workloads that ran, in order of first appearance."""
+        return list(
+            dict.fromkeys(
+                s.workload for samples_of_system in self.samples.values() for s in samples_of_system
+            )
+        )
 
-    def spread(self, system: str, work: Work, measure: str) -> Spread | None:
-        """Over the rounds; None if the system did not do that."""
-        values = self._values(system, work, measure)
+    def spread(self, system: str, workload: Workload, measure: str) -> Spread | None:
+        """Return the spread over the rounds, or None if the system did not run the workload."""
+        values = self._values(system, workload, measure)
         return spread_of(values) if values else None
 
     def ratio(
-        self, measure: str, ours: tuple[str, Work], theirs: tuple[str, Work]
+        self, measure: str, ours: tuple[str, Workload], theirs: tuple[str, Workload]
     ) -> Spread | None:
-        """Ours divided by theirs, round by round; None if either is not there."""
+        """Return ours divided by theirs, or None if either is missing.
+
+        The ratio is taken within each round, so that a temporary slowdown of the machine affects
+        both sides.
+        """
         pairs = zip(self._values(*ours, measure), self._values(*theirs, measure), strict=False)
-        ratios = [one / other for one, other in pairs]
+        ratios = [item / other for item, other in pairs]
         return spread_of(ratios) if ratios else None
 
-    def _values(self, system: str, work: Work, measure: str) -> list[float]:
-        found = [getattr(s, measure) for s in self.samples.get(system, ()) if s.work == work]
-        return [value for value in found if value is not None]
+    def _values(self, system: str, workload: Workload, measure: str) -> list[float]:
+        values = [
+            getattr(s, measure) for s in self.samples.get(system, ()) if s.workload == workload
+        ]
+        return [value for value in values if value is not None]
 
     def to_json(self) -> str:
-        """The text of a file, a line for each sample."""
-        samples = {name: [s.to_dict() for s in done] for name, done in self.samples.items()}
-        told = {"format": FORMAT, **asdict(self), "samples": samples}
-        lines = _INNERMOST.sub(lambda one: " ".join(one[0].split()), json.dumps(told, indent=1))
+        """Serialize with one line per sample."""
+        samples = {
+            name: [s.to_dict() for s in samples_of_system]
+            for name, samples_of_system in self.samples.items()
+        }
+        document = {"format": FORMAT, **asdict(self), "samples": samples}
+        lines = _INNERMOST.sub(
+            lambda item: " ".join(item[0].split()), json.dumps(document, indent=1)
+        )
         return lines + "\n"
 
     @classmethod
     def from_json(cls, text: str) -> Results:
-        """The results a file holds; raises UnknownFormat."""
-        told = json.loads(text)
-        if told.get("format") != FORMAT:
-            raise UnknownFormat(
-                f"the results have format {told.get('format')!r}, and this bench reads {FORMAT}: "
-                "run it again"
+        """Parse saved results; raise UnknownFormatError."""
+        document = json.loads(text)
+        if document.get("format") != FORMAT:
+            raise UnknownFormatError(
+                f"the results have format {document.get('format')!r}, "
+                f"but this version reads {FORMAT}; run the benchmark again"
             )
         return cls(
-            machine=told["machine"],
-            settings=told["settings"],
-            systems={name: System(**one) for name, one in told["systems"].items()},
-            left_out=told["left_out"],
+            machine=document["machine"],
+            settings=document["settings"],
+            systems={name: System(**item) for name, item in document["systems"].items()},
+            left_out=document["left_out"],
             samples={
-                name: [Sample.from_dict(one) for one in done]
-                for name, done in told["samples"].items()
+                name: [Sample.from_dict(item) for item in samples_of_system]
+                for name, samples_of_system in document["samples"].items()
             },
-            failovers_s=told["failovers_s"],
+            failovers_s=document["failovers_s"],
         )

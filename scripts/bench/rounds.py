@@ -1,7 +1,6 @@
-"""The order of a run: rounds, and in each every system in its turn, alone on the machine.
+"""Schedules the rounds of a run. In each round, every system gets the machine to itself.
 
-A round begins with another system each time, so that none is always the first. Each turn starts the
-servers, one client process that does all work, and stops the servers again.
+The order rotates between rounds, so that no system always goes first.
 """
 
 from __future__ import annotations
@@ -10,20 +9,16 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from scripts.bench.client import Job
-from scripts.bench.failures import BenchFailed
-from scripts.bench.figures import Sample
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from scripts.bench.results import Results
-    from scripts.bench.servers.interface import Server
-    from scripts.bench.work import Work
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.results import Results
+from scripts.bench.servers.interface import Server
+from scripts.bench.stats import Sample
+from scripts.bench.workloads import Workload
 
 ROOT = Path(__file__).resolve().parents[2]
 TURN_TIMEOUT_S = 1800.0
@@ -31,17 +26,17 @@ TURN_TIMEOUT_S = 1800.0
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How much of it."""
+    """The workloads of a run, and how long and how often they are measured."""
 
     rounds: int
-    works: tuple[Work, ...]
+    workloads: tuple[Workload, ...]
     warm_up_s: float
     measure_s: float
     history_events: int
 
 
 def turns(systems: list[str], rounds: int) -> list[tuple[int, str]]:
-    """Round and system, in the order they are to run."""
+    """Return (round, system) pairs in execution order."""
     return [
         (number, system)
         for number in range(rounds)
@@ -51,29 +46,29 @@ def turns(systems: list[str], rounds: int) -> list[tuple[int, str]]:
 
 
 def run(
-    servers: Mapping[str, Server], plan: Plan, results: Results, tell: Callable[[str], None]
+    servers: Mapping[str, Server], plan: Plan, results: Results, log: Callable[[str], None]
 ) -> None:
-    """Runs all rounds and adds their samples to the results."""
+    """Run all rounds and add their samples to the results."""
     for number, system in turns(list(servers), plan.rounds):
         began_s = time.monotonic()
-        samples = _turn(system, servers[system], plan, history_is_there=number > 0)
+        samples = _turn(system, servers[system], plan, history_exists=number > 0)
         results.samples.setdefault(system, []).extend(samples)
-        took_s = time.monotonic() - began_s
-        tell(f"round {number + 1} of {plan.rounds}: {system}, {took_s:.0f} s")
+        elapsed_s = time.monotonic() - began_s
+        log(f"round {number + 1} of {plan.rounds}: {system}, {elapsed_s:.0f} s")
 
 
-def _turn(system: str, server: Server, plan: Plan, *, history_is_there: bool) -> list[Sample]:
+def _turn(system: str, server: Server, plan: Plan, *, history_exists: bool) -> list[Sample]:
     try:
         server.start()
         job = Job(
             system=system,
             address=server.address,
             server_pids=server.pids,
-            works=list(plan.works),
+            workloads=list(plan.workloads),
             warm_up_s=plan.warm_up_s,
             measure_s=plan.measure_s,
             history_events=plan.history_events,
-            history_is_there=history_is_there,
+            history_exists=history_exists,
         )
         return _measure(job)
     finally:
@@ -81,7 +76,7 @@ def _turn(system: str, server: Server, plan: Plan, *, history_is_there: bool) ->
 
 
 def _measure(job: Job) -> list[Sample]:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "scripts.bench.client"],
         input=json.dumps(asdict(job)),
         capture_output=True,
@@ -90,6 +85,6 @@ def _measure(job: Job) -> list[Sample]:
         timeout=TURN_TIMEOUT_S,
         check=False,
     )
-    if done.returncode != 0:
-        raise BenchFailed(f"the client of {job.system} failed:\n{done.stderr}")
-    return [Sample.from_dict(json.loads(line)) for line in done.stdout.splitlines()]
+    if result.returncode != 0:
+        raise BenchmarkError(f"the client of {job.system} failed:\n{result.stderr}")
+    return [Sample.from_dict(json.loads(line)) for line in result.stdout.splitlines()]

@@ -1,11 +1,10 @@
-"""Measures our saver for LangGraph beside the official one for PostgreSQL, in one run.
+"""Benchmarks our LangGraph checkpointer against the official PostgreSQL one.
 
 usage: build/conformance-*/bin/python -m scripts.bench.savers [steps | tasks | growth]
 
-Wants the environment that `scripts/conformance` makes, and Debian's postgresql.
-
-Both write to the same disk, and both sync it before they answer. They take turns, so that a busy
-moment of the machine strikes both.
+Requires the environment created by `scripts/conformance` and Debian's postgresql package. Both
+checkpointers fsync to the same disk before responding, and they alternate so that machine noise
+affects both.
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
@@ -32,9 +32,6 @@ from statehouse.testing import LocalCluster
 
 from scripts.bench.servers import postgresql
 from statehouse import Statehouse
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ROUNDS = 5
 STEPS = 60
@@ -55,10 +52,10 @@ class Thread:
         self.version: Any = None
 
     def next(self, saver: Any) -> tuple[Any, ...]:
-        """What LangGraph gives to `put`."""
+        """Return the arguments that LangGraph passes to `put`."""
         number = len(self.messages)
-        said = AIMessage(content=os.urandom(TEXT_BYTES // 2).hex(), id=f"m{number}")
-        self.messages = [*self.messages, said]
+        message = AIMessage(content=os.urandom(TEXT_BYTES // 2).hex(), id=f"m{number}")
+        self.messages = [*self.messages, message]
         self.checkpoint = create_checkpoint(self.checkpoint, None, number)
         self.version = saver.get_next_version(self.version, None)
         new = {"messages": self.version, "count": self.version}
@@ -68,11 +65,11 @@ class Thread:
 
     @property
     def writes(self) -> list[Any]:
-        """What LangGraph gives to `put_writes`."""
+        """The writes that LangGraph passes to `put_writes`."""
         return [("messages", self.messages[-1]), ("count", len(self.messages))]
 
     def step(self, saver: Any) -> float:
-        """One step of a graph; returns its milliseconds."""
+        """Run one graph step and return its latency in milliseconds."""
         arguments = self.next(saver)
         began_s = time.perf_counter()
         self.config = saver.put(*arguments)
@@ -80,14 +77,14 @@ class Thread:
         return (time.perf_counter() - began_s) * 1000
 
     async def steps(self, saver: Any, count: int) -> None:
-        """As many steps as `step`, one after the other."""
+        """Run `count` steps sequentially."""
         for _ in range(count):
             self.config = await saver.aput(*self.next(saver))
             await saver.aput_writes(self.config, self.writes, "task")
 
 
 def steps(database: str, nodes: int) -> Iterator[tuple[float, float]]:
-    """The median step of one caller in each round: ours and theirs, in milliseconds."""
+    """Yield each round's median step latency in milliseconds: ours and PostgreSQL's."""
     with (
         LocalCluster(nodes=nodes) as cluster,
         StatehouseSaver(cluster.endpoints) as ours,
@@ -99,22 +96,25 @@ def steps(database: str, nodes: int) -> Iterator[tuple[float, float]]:
             for _ in range(10):
                 warm.step(saver)
         for _ in range(ROUNDS):
-            one, other = Thread(), Thread()
-            took = [(one.step(ours), other.step(theirs)) for _ in range(STEPS)]
-            yield statistics.median(a for a, _ in took), statistics.median(b for _, b in took)
+            our_thread, their_thread = Thread(), Thread()
+            latencies = [(our_thread.step(ours), their_thread.step(theirs)) for _ in range(STEPS)]
+            yield (
+                statistics.median(a for a, _ in latencies),
+                statistics.median(b for _, b in latencies),
+            )
 
 
 async def rates(savers: list[Any]) -> float:
-    """Steps a second of as many threads at once; each has its saver."""
+    """Return the steps per second of one concurrent thread per saver."""
     began_s = time.perf_counter()
     await asyncio.gather(*[Thread().steps(saver, TASK_STEPS) for saver in savers])
     return len(savers) * TASK_STEPS / (time.perf_counter() - began_s)
 
 
 async def tasks(database: str, nodes: int) -> list[tuple[float, float, float]]:
-    """Steps a second in each round: ours; theirs with one saver, and with one for each thread."""
+    """Return each round's steps per second: ours, one shared PostgreSQL saver, one per thread."""
     options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
-    found = []
+    results = []
     with LocalCluster(nodes=nodes) as cluster:
         async with (
             StatehouseSaver(cluster.endpoints) as ours,
@@ -122,16 +122,18 @@ async def tasks(database: str, nodes: int) -> list[tuple[float, float, float]]:
         ):
             theirs = AsyncPostgresSaver(pool)
             await theirs.setup()
-            own = [AsyncPostgresSaver(pool) for _ in range(TASKS)]
-            await asyncio.gather(*[Thread().steps(saver, 2) for saver in (ours, *own)])
+            dedicated = [AsyncPostgresSaver(pool) for _ in range(TASKS)]
+            await asyncio.gather(*[Thread().steps(saver, 2) for saver in (ours, *dedicated)])
             for _ in range(ROUNDS):
-                rounds = [await rates(some) for some in ([ours] * TASKS, [theirs] * TASKS, own)]
-                found.append((rounds[0], rounds[1], rounds[2]))
-    return found
+                rounds = [
+                    await rates(savers) for savers in ([ours] * TASKS, [theirs] * TASKS, dedicated)
+                ]
+                results.append((rounds[0], rounds[1], rounds[2]))
+    return results
 
 
 def growth(database: str) -> tuple[int, int]:
-    """The bytes that a chat leaves: of our values and events, and of their tables."""
+    """Return the bytes stored for a chat: our values and events, and PostgreSQL's tables."""
 
     class State(TypedDict):
         messages: Annotated[list[Any], add_messages]
@@ -143,8 +145,8 @@ def growth(database: str) -> tuple[int, int]:
         graph.add_edge("answer", END)
         app = graph.compile(checkpointer=saver)
         for _ in range(turns):
-            said = HumanMessage(os.urandom(TEXT_BYTES // 2).hex())
-            app.invoke({"messages": [said]}, {"configurable": {"thread_id": "chat"}})
+            message = HumanMessage(os.urandom(TEXT_BYTES // 2).hex())
+            app.invoke({"messages": [message]}, {"configurable": {"thread_id": "chat"}})
 
     with (
         LocalCluster(nodes=1) as cluster,
@@ -156,7 +158,7 @@ def growth(database: str) -> tuple[int, int]:
         for event in client.replay("chat", with_proof=True):
             if event.proof is not None:
                 stored = event.proof.body, *event.proof.stored
-                size_bytes += sum(len(one or b"") for one in stored)
+                size_bytes += sum(len(part or b"") for part in stored)
     with PostgresSaver.from_conn_string(database) as theirs:
         theirs.setup()
         query = f"select sum(pg_total_relation_size(oid)) as size from pg_class where {TABLES}"
@@ -172,28 +174,30 @@ def _median(name: str, ratios: list[float]) -> None:
     print(f"{name}: {statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f})")
 
 
-def main(wanted: list[str]) -> None:
+def main(selected: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
         server = postgresql.Server(Path(folder) / "postgresql")
         server.start()
         try:
             for nodes in (1, 3):
-                if "steps" in wanted:
-                    took = list(steps(server.address, nodes))
-                    ours, theirs = (statistics.median(side) for side in zip(*took, strict=True))
+                if "steps" in selected:
+                    latencies = list(steps(server.address, nodes))
+                    ours, theirs = (
+                        statistics.median(side) for side in zip(*latencies, strict=True)
+                    )
                     print(f"a step, {nodes} nodes: {ours:.2f} ms; PostgreSQL: {theirs:.2f} ms")
-                    _median("  to PostgreSQL", [a / b for a, b in took])
-                if "tasks" in wanted:
-                    found = asyncio.run(tasks(server.address, nodes))
-                    medians = [statistics.median(side) for side in zip(*found, strict=True)]
+                    _median("  to PostgreSQL", [a / b for a, b in latencies])
+                if "tasks" in selected:
+                    results = asyncio.run(tasks(server.address, nodes))
+                    medians = [statistics.median(side) for side in zip(*results, strict=True)]
                     print(
                         f"{TASKS} threads, {nodes} nodes: {medians[0]:.0f} steps/s; PostgreSQL:"
                         f" {medians[1]:.0f} with one saver, {medians[2]:.0f} with one for each"
                     )
-                    _median("  to one saver", [a / b for a, b, _ in found])
-                    _median("  to one for each", [a / c for a, _, c in found])
-            if "growth" in wanted:
+                    _median("  to one saver", [a / b for a, b, _ in results])
+                    _median("  to one for each", [a / c for a, _, c in results])
+            if "growth" in selected:
                 ours_bytes, theirs_bytes = growth(server.address)
                 print(f"{TURNS} turns: {ours_bytes:,} bytes; PostgreSQL: {theirs_bytes:,}")
         finally:

@@ -1,21 +1,14 @@
-"""How results read as text: tables of Markdown that are as legible on a terminal.
-
-Every figure is the median of the rounds. It computes nothing itself.
-"""
+"""Formats results as Markdown tables. Every value is the median over the rounds."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from statistics import median
-from typing import TYPE_CHECKING
 
-from scripts.bench.figures import P50, P99, RATE
+from scripts.bench.results import Results
+from scripts.bench.stats import P50, P99, RATE
 from scripts.bench.targets import OURS, TARGETS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from scripts.bench.results import Results
-    from scripts.bench.work import Work
+from scripts.bench.workloads import Workload
 
 NAMES = {
     "statehouse": "Statehouse",
@@ -31,65 +24,65 @@ Row = list[str]
 def report(results: Results) -> str:
     """All tables, with a heading each."""
     sections = [
-        ("What was to be reached", targets(results)),
-        ("Answers a second", rates(results)),
+        ("Targets", targets(results)),
+        ("Throughput: operations per second", rates(results)),
         ("Latency: p50 / p99 in milliseconds", latencies(results)),
-        ("Statehouse to the others: answers a second, ratio within a round", ratios(results)),
-        ("Processor time an answer: client / servers, in microseconds", processor(results)),
-        ("Without commits after the leader is lost", failovers(results)),
-        ("Who was measured, and on what", context(results)),
+        ("Relative throughput: ratio of Statehouse to each system", ratios(results)),
+        ("CPU time per operation: client / servers, in microseconds", cpu_time(results)),
+        ("Failover time", failovers(results)),
+        ("Systems and environment", context(results)),
     ]
     return "\n\n".join(f"### {heading}\n\n{table}" for heading, table in sections if table)
 
 
 def targets(results: Results) -> str:
-    rows = [["work", "to reach", "reached: median (lowest to highest)", ""]]
+    rows = [["workload", "target", "measured: median (lowest to highest)", ""]]
     for target in TARGETS:
-        figure = target.reached(results)
-        if figure is not None:
-            verdict = "yes" if target.met(figure) else "**no**"
-            rows.append([target.text, target.wanted, target.told(figure), verdict])
+        spread = target.measured(results)
+        if spread is not None:
+            verdict = "yes" if target.met(spread) else "**no**"
+            rows.append([target.text, target.requirement, target.format(spread), verdict])
     return _table(rows)
 
 
 def rates(results: Results) -> str:
-    def cell(system: str, work: Work) -> str:
-        found = results.spread(system, work, RATE)
-        if found is None:
+    def cell(system: str, workload: Workload) -> str:
+        spread = results.spread(system, workload, RATE)
+        if spread is None:
             return NOTHING
-        return f"{found.median:,.0f} ({found.low:,.0f} to {found.high:,.0f})"
+        return f"{spread.median:,.0f} ({spread.low:,.0f} to {spread.high:,.0f})"
 
     return _by_system(results, cell)
 
 
 def latencies(results: Results) -> str:
-    def cell(system: str, work: Work) -> str:
-        p50, p99 = (results.spread(system, work, measure) for measure in (P50, P99))
+    def cell(system: str, workload: Workload) -> str:
+        p50, p99 = (results.spread(system, workload, measure) for measure in (P50, P99))
         return f"{p50.median:.2f} / {p99.median:.2f}" if p50 and p99 else NOTHING
 
     return _by_system(results, cell)
 
 
 def ratios(results: Results) -> str:
-    def cell(system: str, work: Work) -> str:
+    def cell(system: str, workload: Workload) -> str:
         if system == OURS:
             return NOTHING
-        found = results.ratio(RATE, (OURS, work), (system, work))
-        if found is None:
+        spread = results.ratio(RATE, (OURS, workload), (system, workload))
+        if spread is None:
             return NOTHING
-        # What others win is to be seen at once.
-        times = f"{found.median:.2f}x"
-        bold = f"**{times}**" if found.median < 1 else times
-        return f"{bold} ({found.low:.2f} to {found.high:.2f})"
+        # Highlight where the other system is faster.
+        times = f"{spread.median:.2f}x"
+        bold = f"**{times}**" if spread.median < 1 else times
+        return f"{bold} ({spread.low:.2f} to {spread.high:.2f})"
 
     others = [system for system in results.samples if system != OURS]
     return _by_system(results, cell, others) if OURS in results.samples else ""
 
 
-def processor(results: Results) -> str:
-    def cell(system: str, work: Work) -> str:
-        client = results.spread(system, work, "client_us")
-        servers = results.spread(system, work, "server_us")
+def cpu_time(results: Results) -> str:
+    def cell(system: str, workload: Workload) -> str:
+        client = results.spread(system, workload, "client_us")
+        servers = results.spread(system, workload, "server_us")
         return f"{client.median:,.0f} / {servers.median:,.0f}" if client and servers else NOTHING
 
     return _by_system(results, cell)
@@ -99,36 +92,39 @@ def failovers(results: Results) -> str:
     rows = [["the leader", "system", "median", "all, in seconds"]]
     for loss, by_system in results.failovers_s.items():
         for system, all_s in by_system.items():
-            each = ", ".join(f"{one_s:.2f}" for one_s in all_s)
+            each = ", ".join(f"{seconds:.2f}" for seconds in all_s)
             rows.append([loss, NAMES[system], f"{median(all_s):.2f} s", each])
     return _table(rows)
 
 
 def context(results: Results) -> str:
     rows = [["", ""]]
-    rows += [[NAMES[name], f"{one.version}: {one.setup}"] for name, one in results.systems.items()]
-    rows += [[NAMES[name], f"left out: {why}"] for name, why in results.left_out.items()]
+    rows += [
+        [NAMES[name], f"{system.version}: {system.setup}"]
+        for name, system in results.systems.items()
+    ]
+    rows += [[NAMES[name], f"skipped: {reason}"] for name, reason in results.left_out.items()]
     rows += [[name, value] for name, value in (results.machine | results.settings).items()]
     if (others := results.others()) is not None:
-        used = f"used {others.median:.0%} of the processors meanwhile, at most {others.high:.0%}"
-        rows.append(["everything else", used])
+        used = f"used {others.median:.0%} of the CPUs, at most {others.high:.0%}"
+        rows.append(["other processes", used])
     return _table(rows)
 
 
 def _by_system(
-    results: Results, cell: Callable[[str, Work], str], systems: Sequence[str] | None = None
+    results: Results, cell: Callable[[str, Workload], str], systems: Sequence[str] | None = None
 ) -> str:
     columns = list(results.samples if systems is None else systems)
-    rows = [["work", *(NAMES[system] for system in columns)]]
-    for work in results.works():
-        cells = [cell(system, work) for system in columns]
+    rows = [["workload", *(NAMES[system] for system in columns)]]
+    for workload in results.workloads():
+        cells = [cell(system, workload) for system in columns]
         if set(cells) != {NOTHING}:
-            rows.append([str(work), *cells])
+            rows.append([str(workload), *cells])
     return _table(rows)
 
 
 def _table(rows: list[Row]) -> str:
-    """Padded, so that it is a table without being rendered; empty without a row below the head."""
+    """Return a table padded for reading in a terminal, or "" if it has no data."""
     if len(rows) < 2 or len(rows[0]) < 2:
         return ""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]

@@ -1,1 +1,1 @@
-"""Measures what a growing store costs: the parts of scripts/growth.py."""
+"""Measures how performance changes as the store grows; the entry point is scripts/growth.py."""

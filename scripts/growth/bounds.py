@@ -1,69 +1,63 @@
-"""What growth may cost: the bounds that tests and scripts/growth.py hold every figure against.
-
-A bound is told as a sentence, so that what is broken can be read.
-"""
+"""The bounds that scripts/growth.py checks. Each function yields its violations as text."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from scripts.growth.beside import BackUp, Beside
-    from scripts.growth.clusters import Join
-    from scripts.growth.starting import Start
-    from scripts.growth.trimming import Trimmed
+from scripts.growth.clusters import Join
+from scripts.growth.interference import BackupImpact, ReplayImpact
+from scripts.growth.starting import Start
+from scripts.growth.trimming import TrimImpact
 
 COST_FACTOR_MAX = 1.5
 START_S_MAX = 5.0
 IDLE_MEMORY_MIB_MAX = 250.0
 SLOWED_MAX = 0.30
-JOIN_MEGABYTES_A_SECOND_MIN = 50.0
+JOIN_MEGABYTES_PER_SECOND_MIN = 50.0
 BACKUP_S_MAX = 60.0
 ELECTION_S = 1.0
-"""The least silence after which a follower may campaign, as Timing has it."""
+"""The minimum election timeout; see Timing."""
 
 
 def costs(small: tuple[float, ...], large: tuple[float, ...], names: tuple[str, ...]) -> Iterator:
-    """What costs more than it may in the larger store."""
+    """Check that no operation is much slower in the larger store."""
     for name, before, after in zip(names, small, large, strict=True):
         if after > before * COST_FACTOR_MAX:
             yield f"{name} grew from {before:.1f} to {after:.1f}, more than {COST_FACTOR_MAX} times"
 
 
-def start(told: Start) -> Iterator[str]:
-    if told.seconds > START_S_MAX:
-        yield f"the start took {told.seconds:.1f} s, more than {START_S_MAX}"
-    if told.memory_mib > IDLE_MEMORY_MIB_MAX:
-        yield f"the idle node holds {told.memory_mib:.0f} MiB, more than {IDLE_MEMORY_MIB_MAX:.0f}"
+def start(result: Start) -> Iterator[str]:
+    if result.seconds > START_S_MAX:
+        yield f"the start took {result.seconds:.1f} s, more than {START_S_MAX}"
+    if result.memory_mib > IDLE_MEMORY_MIB_MAX:
+        yield f"the idle node uses {result.memory_mib:.0f} MiB, more than {IDLE_MEMORY_MIB_MAX:.0f}"
 
 
-def share_lost(told: Beside | BackUp | Trimmed) -> float:
-    """The share of commits that a load lost beside something else: 0.3 is 30 %."""
-    return 1 - told.beside / told.alone
+def slowdown(result: ReplayImpact | BackupImpact | TrimImpact) -> float:
+    """Return the fraction of commit throughput lost to a concurrent operation."""
+    return 1 - result.concurrent / result.alone
 
 
-def slowed(what: str, told: Beside | BackUp | Trimmed) -> Iterator[str]:
-    if share_lost(told) > SLOWED_MAX:
-        yield f"{what} slowed commits by {share_lost(told):.0%}, more than {SLOWED_MAX:.0%}"
+def slowed(what: str, result: ReplayImpact | BackupImpact | TrimImpact) -> Iterator[str]:
+    if slowdown(result) > SLOWED_MAX:
+        yield f"{what} slowed commits by {slowdown(result):.0%}, more than {SLOWED_MAX:.0%}"
 
 
-def backup(told: BackUp) -> Iterator[str]:
-    """Of a gigabyte."""
-    yield from slowed("a backup", told)
-    if told.seconds > BACKUP_S_MAX:
-        yield f"the backup took {told.seconds:.0f} s, more than {BACKUP_S_MAX:.0f}"
+def backup(result: BackupImpact) -> Iterator[str]:
+    """Check a backup of one gigabyte."""
+    yield from slowed("a backup", result)
+    if result.seconds > BACKUP_S_MAX:
+        yield f"the backup took {result.seconds:.0f} s, more than {BACKUP_S_MAX:.0f}"
 
 
-def join(told: Join) -> Iterator[str]:
-    if told.megabytes_a_second < JOIN_MEGABYTES_A_SECOND_MIN:
+def join(result: Join) -> Iterator[str]:
+    if result.megabytes_per_second < JOIN_MEGABYTES_PER_SECOND_MIN:
         yield (
-            f"the snapshot came with {told.megabytes_a_second:.0f} MB/s, less than "
-            f"{JOIN_MEGABYTES_A_SECOND_MIN:.0f}"
+            f"the snapshot was transferred at {result.megabytes_per_second:.0f} MB/s, less than "
+            f"{JOIN_MEGABYTES_PER_SECOND_MIN:.0f}"
         )
-    if told.silence_s >= ELECTION_S or told.terms:
+    if result.silence_s >= ELECTION_S or result.terms:
         yield (
-            f"the leader was silent for {told.silence_s:.2f} s and {told.terms} elections were "
-            "held; none may be"
+            f"the leader was unresponsive for {result.silence_s:.2f} s and there were "
+            f"{result.terms} elections; expected none"
         )

@@ -1,9 +1,9 @@
-"""A client process that commits through one exchange, as many at once as it is told.
+"""A client process that keeps a fixed number of commits in flight on one Exchange stream.
 
     python -m scripts.growth.load ADDRESS --callers 64 --seconds 5
 
-Prints one JSON object: commits, seconds, the median latency, the longest silence. It speaks bare
-messages, so that what is measured is the nodes; it must not know how they are started.
+Prints one JSON object with the commit count, duration, median latency and longest gap. It sends raw
+messages so that the SDK's overhead is not measured.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _GET = methods(STATE_SERVICE)["Get"].path
 
 
 class Load:
-    """`callers` commits under way at any moment, until the time is over."""
+    """Keeps `callers` commits in flight."""
 
     def __init__(self, callers: int, born_at: int) -> None:
         self._client_id = os.urandom(16)
@@ -36,7 +36,7 @@ class Load:
         self._sequence = 0
         self._sent_at: dict[int, float] = {}
         self._ready = callers
-        self._news = asyncio.Event()
+        self._replied = asyncio.Event()
         self.latencies_s: list[float] = []
         self.longest_silence_s = 0.0
 
@@ -45,9 +45,9 @@ class Load:
         reading = asyncio.ensure_future(self._read(stream))
         while time.monotonic() < until and not reading.done():
             if not self._ready:
-                self._news.clear()
+                self._replied.clear()
                 await asyncio.wait(
-                    (asyncio.ensure_future(self._news.wait()), reading),
+                    (asyncio.ensure_future(self._replied.wait()), reading),
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 continue
@@ -60,7 +60,7 @@ class Load:
     def _call(self) -> state_pb2.Call:
         self._sequence += 1
         self._sent_at[self._sequence] = time.monotonic()
-        agent_id, key = self._writer.place()
+        agent_id, key = self._writer.random_key()
         call = state_pb2.Call(id=self._sequence)
         op_id = call.commit.op_id
         op_id.client_id, op_id.sequence = self._client_id, self._sequence
@@ -71,24 +71,24 @@ class Load:
         return call
 
     async def _read(self, stream: grpc.aio.StreamStreamCall) -> None:
-        told_at = time.monotonic()
+        received_at = time.monotonic()
         while (payload := await stream.read()) is not grpc.aio.EOF:
             now = time.monotonic()
-            self.longest_silence_s = max(self.longest_silence_s, now - told_at)
-            told_at = now
+            self.longest_silence_s = max(self.longest_silence_s, now - received_at)
+            received_at = now
             for reply in state_pb2.ExchangeResponse.FromString(payload).replies:
                 if reply.code:
-                    raise RuntimeError(f"a commit was refused: {reply.error}")
+                    raise RuntimeError(f"a commit was rejected: {reply.error}")
                 self.latencies_s.append(now - self._sent_at.pop(reply.id))
                 self._ready += 1
-            self._news.set()
+            self._replied.set()
 
 
 async def _main(address: str, callers: int, seconds: float) -> dict[str, float]:
     async with grpc.aio.insecure_channel(address) as channel:
-        asked = state_pb2.GetRequest(namespace=NAMESPACE, agent_id="load", key="none")
-        told = await channel.unary_unary(_GET)(asked.SerializeToString())
-        load = Load(callers, state_pb2.GetResponse.FromString(told).served_at)
+        request = state_pb2.GetRequest(namespace=NAMESPACE, agent_id="load", key="none")
+        response = await channel.unary_unary(_GET)(request.SerializeToString())
+        load = Load(callers, state_pb2.GetResponse.FromString(response).served_at)
         started = time.monotonic()
         await load.run(channel.stream_stream(_EXCHANGE)(), seconds)
         spent_s = time.monotonic() - started

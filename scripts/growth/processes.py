@@ -1,26 +1,23 @@
-"""What the growth measurements ask of the operating system about a process."""
+"""CPU, memory and disk usage of a node."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
-_TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+import psutil
 
 
 def cpu_s(pid: int) -> float:
-    """Processor seconds the process has used so far, in the kernel too."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_A_SECOND
+    """Return the user and system CPU seconds that the process has used."""
+    times = psutil.Process(pid).cpu_times()
+    return float(times.user + times.system)
 
 
 def memory_mib(pid: int) -> float:
-    """What of the process is in memory now, its program text too."""
-    status = Path(f"/proc/{pid}/status").read_text()
-    line = next(line for line in status.splitlines() if line.startswith("VmRSS"))
-    return int(line.split()[1]) / 1024
+    """Return the resident set size of the process."""
+    return float(psutil.Process(pid).memory_info().rss) / 2**20
 
 
 def tree_bytes(folder: Path) -> int:
-    """Bytes of all files below a folder."""
+    """Return the total size of the files under a directory."""
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())

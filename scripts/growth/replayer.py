@@ -1,8 +1,8 @@
-"""A client process that replays everything from one node, over and over, until its input ends.
+"""A client process that replays a node's whole history in a loop until its input closes.
 
     python -m scripts.growth.replayer ADDRESS
 
-Prints a line when the first events are here, and at the end the events a second.
+Prints a line when the first events arrive, and the events per second on exit.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ _REPLAY = methods(STATE_SERVICE)["Replay"].path
 
 
 def main(address: str) -> None:
-    over = threading.Event()
-    threading.Thread(target=lambda: (sys.stdin.read(), over.set()), daemon=True).start()
+    stopped = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), stopped.set()), daemon=True).start()
     events, began = 0, time.monotonic()
     with grpc.insecure_channel(address) as channel:
         start = channel.unary_stream(_REPLAY)
-        asked = state_pb2.ReplayRequest(namespace=NAMESPACE).SerializeToString()
-        while not over.is_set():
-            stream = start(asked)
+        request = state_pb2.ReplayRequest(namespace=NAMESPACE).SerializeToString()
+        while not stopped.is_set():
+            stream = start(request)
             for payload in stream:
                 if not events:
                     print("replaying", flush=True)
                 events += len(state_pb2.ReplayResponse.FromString(payload).events)
-                if over.is_set():
+                if stopped.is_set():
                     stream.cancel()
                     break
     print(events / (time.monotonic() - began))

@@ -1,28 +1,27 @@
-"""How long a node takes to start on the store it has, and what memory it needs when idle."""
+"""Measures a node's startup time and idle memory."""
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+from statehouse.testing import LocalCluster
 
 from scripts.growth.processes import memory_mib
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from statehouse.testing import LocalCluster
 
 _SETTLED_S = 1.0
 
 
 class Start(NamedTuple):
-    """Seconds from the process's beginning until it serves; MiB resident when it does nothing."""
+    """Seconds from process start until the node serves, and its idle RSS in MiB."""
 
     seconds: float
     memory_mib: float
 
 
 def start(cluster: LocalCluster) -> Start:
-    """Starts the one node of a cluster; it goes on running."""
+    """Start the cluster's first node and leave it running."""
     node = cluster.node(1)
     node.log.unlink(missing_ok=True)
     began = time.monotonic()
@@ -30,7 +29,7 @@ def start(cluster: LocalCluster) -> Start:
     eventually(
         lambda: node.log.exists() and b"now=serving" in node.log.read_bytes(),
         timeout_s=60,
-        what="a node that serves",
+        what="the node to start serving",
     )
     seconds = time.monotonic() - began
     time.sleep(_SETTLED_S)

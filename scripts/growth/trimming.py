@@ -1,75 +1,73 @@
-"""What trimming heartbeats does to the commits of others, and how small it leaves the state."""
+"""Measures how trimming affects commit throughput and how much disk space it reclaims."""
 
 from __future__ import annotations
 
 import time
 from statistics import median
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from scripts.growth.beside import load
+from statehouse.testing import LocalCluster
+
+from scripts.growth.interference import load
 from scripts.growth.processes import tree_bytes
 from scripts.growth.writing import Writer, agent_name
+from statehouse import Statehouse
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from statehouse.testing import LocalCluster
-
-    from statehouse import Statehouse
 
 _AGENT = agent_name(0)
 _WAIT_S = 600.0
-_GIVEN_BACK = b"Disk space was given back"
+_RECLAIMED = b"Disk space was given back"
 
 
 class Heartbeats(Writer):
-    """Writes one key again and again."""
+    """Overwrites a single key repeatedly."""
 
     def group(self, count: int) -> list[bytes]:
         return [self._submission(_AGENT, 0.0) for _ in range(count)]
 
 
-class Trimmed(NamedTuple):
-    """Commits a second of one load without and with trimming, and what trimming did."""
+class TrimImpact(NamedTuple):
+    """Commits per second without and with concurrent trimming, and what was trimmed."""
 
     alone: float
-    beside: float
+    concurrent: float
     silence_ms: float
-    """The longest time without any commit, beside trimming."""
+    """The longest gap between commits during trimming."""
     events: float
-    """Trimmed a second, beside the load."""
+    """Events trimmed per second under load."""
     seconds: float
-    """Until the rest was gone, too, and its space given back."""
+    """Time to trim the remainder and reclaim its disk space."""
     megabytes_before: float
-    """Of the node's state."""
+    """The size of the state directory."""
     megabytes_after: float
-    """With what the load has written."""
+    """Includes what the load has written."""
 
 
-def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int) -> Trimmed:
-    """A load beside trimming, turn by turn; then trimming alone."""
+def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int) -> TrimImpact:
+    """Alternate between load alone and load with trimming, then finish trimming without load."""
     state = cluster.node(1).data / "state"
     size_bytes = tree_bytes(state)
-    alone, beside, silences = [], [], []
+    alone, concurrent, silences = [], [], []
     with cluster.client(timeout=60) as client:
         for _ in range(rounds):
-            alone.append(load(cluster, callers, seconds).commits_a_second)
+            alone.append(load(cluster, callers, seconds).commits_per_second)
             client.set_retention(agents=_AGENT, versions=1)
-            told = load(cluster, callers, seconds)
+            result = load(cluster, callers, seconds)
             client.delete_retention(agents=_AGENT)
-            beside.append(told.commits_a_second)
-            silences.append(told.silence_ms)
+            concurrent.append(result.commits_per_second)
+            silences.append(result.silence_ms)
         events = _trimmed(client) / rounds / seconds
         log = cluster.node(1).log
-        count, began = log.read_bytes().count(_GIVEN_BACK), time.monotonic()
+        count, began = log.read_bytes().count(_RECLAIMED), time.monotonic()
         client.set_retention(agents=_AGENT, versions=1)
         eventually(
-            lambda: log.read_bytes().count(_GIVEN_BACK) > count,
+            lambda: log.read_bytes().count(_RECLAIMED) > count,
             timeout_s=_WAIT_S,
-            what="disk space that is given back",
+            what="disk space to be reclaimed",
         )
     took_s = time.monotonic() - began
-    figures = max(silences), events, took_s, size_bytes / 1e6, tree_bytes(state) / 1e6
-    return Trimmed(median(alone), median(beside), *figures)
+    measurements = max(silences), events, took_s, size_bytes / 1e6, tree_bytes(state) / 1e6
+    return TrimImpact(median(alone), median(concurrent), *measurements)
 
 
 def _trimmed(client: Statehouse) -> int:

@@ -1,7 +1,7 @@
-"""What is written to a store that grows: the same stream of submissions for the same seed.
+"""A deterministic stream of writes for populating a store.
 
-A few thousand agents of which a few do most of the work, values of 200 bytes, a handful of clients
-that acknowledge what they were told. It must not know who applies what it makes.
+A few thousand agents with Zipf-distributed activity write 200-byte values through a few clients,
+which acknowledge their responses.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from statehouse_server.core.model import Kind, Operation, Submission, Transactio
 
 NAMESPACE = "default"
 AGENTS = 3000
-KEYS_OF_AN_AGENT = 100
+KEYS_PER_AGENT = 100
 VALUE_BYTES = 200
 _CLIENTS = 16
 _UNACKNOWLEDGED = 64
@@ -32,13 +32,13 @@ def key_name(number: int) -> str:
 
 
 def value_of(number: int, size_bytes: int = VALUE_BYTES) -> bytes:
-    """JSON text of this size, different for each number and of little use to compress."""
+    """Return poorly compressible JSON text of this size that differs for each number."""
     noise = random.Random(number).randbytes((size_bytes - 2) // 2)
     return b'"' + noise.hex().encode() + b'"'
 
 
 class Writer:
-    """Submissions without end, made as the services make them."""
+    """An endless source of submissions, built as the RPC services build them."""
 
     def __init__(self, seed: int = 1, born_at: int = 0, value_bytes: int = VALUE_BYTES) -> None:
         self._born_at = born_at
@@ -47,26 +47,26 @@ class Writer:
         self._values = [value_of(number, value_bytes) for number in range(4096)]
         self._written = 0
 
-    def place(self) -> tuple[str, str]:
-        """An agent and a key of it, drawn as writes draw them."""
+    def random_key(self) -> tuple[str, str]:
+        """Return an agent and key, distributed like the writes."""
         (rank,) = self._random.choices(range(AGENTS), cum_weights=_SHARES)
-        return agent_name(rank), key_name(self._random.randrange(KEYS_OF_AN_AGENT))
+        return agent_name(rank), key_name(self._random.randrange(KEYS_PER_AGENT))
 
     def group(self, count: int) -> list[bytes]:
         """The next `count` submissions, encoded."""
-        draw = self._random
-        ranks = draw.choices(range(AGENTS), cum_weights=_SHARES, k=count)
-        return [self._submission(agent_name(rank), draw.random()) for rank in ranks]
+        rng = self._random
+        ranks = rng.choices(range(AGENTS), cum_weights=_SHARES, k=count)
+        return [self._submission(agent_name(rank), rng.random()) for rank in ranks]
 
-    def _submission(self, agent_id: str, luck: float) -> bytes:
-        turn, which = divmod(self._written, _CLIENTS)
+    def _submission(self, agent_id: str, fraction: float) -> bytes:
+        turn, client = divmod(self._written, _CLIENTS)
         self._written += 1
-        key = key_name(int(luck * KEYS_OF_AN_AGENT))
-        value = self._values[int(luck * 1e6) % len(self._values)]
+        key = key_name(int(fraction * KEYS_PER_AGENT))
+        value = self._values[int(fraction * 1e6) % len(self._values)]
         transaction = Transaction(
-            client_id=self._clients[which],
+            client_id=self._clients[client],
             sequence=turn + 1,
-            txn_id=f"txn-{which}-{turn + 1}",
+            txn_id=f"txn-{client}-{turn + 1}",
             operations=(Operation(NAMESPACE, agent_id, key, Kind.JSON.value, value),),
         )
         submission = Submission(

@@ -9,25 +9,24 @@ from __future__ import annotations
 
 import hashlib
 import json
+import random
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
 
 from statehouse import (
     ConflictError,
     OutcomeUnknownError,
+    ReplayEvent,
     Statehouse,
+    StateResult,
+    Transaction,
     TransactionAbortedError,
     UnavailableError,
 )
 from tests.checkers import history
 from tests.checkers.history import now_ns
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterable, Sequence
-    from pathlib import Path
-
-    from statehouse import ReplayEvent, StateResult, Transaction
 
 Answer = TypeVar("Answer")
 

@@ -14,20 +14,16 @@ import struct
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from statehouse.models.cluster import NodeStatus
 from statehouse.testing.processes import listens
 
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, entering
 from tests.chaos.sandbox import command
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse.models.cluster import NodeStatus
 
 ASK_TIMEOUT_S = 2.0
 SMALL_DISK = "400m"

@@ -8,18 +8,30 @@ operators in faults_of_operators.py.
 
 from __future__ import annotations
 
+import random
 import time
-from typing import TYPE_CHECKING, ClassVar
+from dataclasses import dataclass
+from typing import ClassVar
 
+from tests.chaos.cluster import Cluster, Node
 from tests.chaos.network import CLIENTS
-
-if TYPE_CHECKING:
-    import random
-
-    from tests.chaos.cluster import Cluster, Node
 
 LEADER_SHARE = 0.6
 """Leaders are where it hurts most, so they are struck more often than their share."""
+
+
+@dataclass(frozen=True, slots=True)
+class Struck:
+    """One fault as it happened; moments in seconds since the nemesis began."""
+
+    kind: str
+    who: str
+    from_s: float
+    healed_s: float
+    writes_again_s: float
+    """Seconds from the healing to the first write that succeeded."""
+    began_ns: int
+    ended_ns: int
 
 
 class Fault:

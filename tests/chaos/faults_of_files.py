@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from tests.chaos.cluster import Cluster
 from tests.chaos.faults import Fault
 from tests.chaos.faults_of_machines import EXIT_FAULT
 from tests.chaos.faults_of_operators import replace
-
-if TYPE_CHECKING:
-    import random
-    from pathlib import Path
-
-    from tests.chaos.cluster import Cluster
 
 EXIT_REFUSED = 1
 DECIDES_WITHIN_S = 60.0

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import signal
 import subprocess
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from statehouse import Statehouse, StatehouseError
-from tests.chaos.cluster import START_TIMEOUT_S, set_clock
+from tests.chaos.cluster import START_TIMEOUT_S, Cluster, Node, set_clock
 from tests.chaos.faults import Fault
-
-if TYPE_CHECKING:
-    import random
-    from pathlib import Path
-
-    from tests.chaos.cluster import Cluster, Node
 
 EXIT_FAULT = 70
 STOPS_ITSELF_WITHIN_S = 40.0

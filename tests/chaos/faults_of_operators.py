@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse import Statehouse, StatehouseError
-from tests.chaos.cluster import NotReached, copy_disk, lose_disk, restore_disk
+from tests.chaos.cluster import Cluster, Node, NotReached, copy_disk, lose_disk, restore_disk
 from tests.chaos.faults import Fault
 from tests.chaos.faults_of_machines import give_lead
-
-if TYPE_CHECKING:
-    from tests.chaos.cluster import Cluster, Node
 
 CHANGE_TIMEOUT_S = 60.0
 SERVES_AGAIN_WITHIN_S = 60.0

@@ -10,20 +10,16 @@ from __future__ import annotations
 import json
 import random
 import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from statehouse import OutcomeUnknownError, Statehouse, StatehouseError
 from tests.chaos import faults, faults_of_files, faults_of_machines, faults_of_operators, verdict
+from tests.chaos.cluster import Cluster
+from tests.chaos.faults import Fault, Struck
 from tests.checkers import history
 from tests.checkers.history import now_ns
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from tests.chaos.cluster import Cluster
-    from tests.chaos.faults import Fault
 
 KINDS: tuple[type[Fault], ...] = (
     faults.KillOne,
@@ -62,20 +58,6 @@ QUIET_S = 0.5
 """Between two faults, so that there is something to lose."""
 BUSY_ANSWERS = 300
 """As many before the first fault, for the same reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class Struck:
-    """One fault as it happened; moments in seconds since the nemesis began."""
-
-    kind: str
-    who: str
-    from_s: float
-    healed_s: float
-    writes_again_s: float
-    """Seconds from the healing to the first write that succeeded."""
-    began_ns: int
-    ended_ns: int
 
 
 class Nemesis:

@@ -10,16 +10,13 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.chaos import sandbox, verdict
 from tests.chaos.cluster import Cluster, NotReached
 from tests.chaos.nemesis import BY_KIND, Nemesis
 from tests.chaos.network import Network
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CLIENT_PROCESSES = 2
 CLIENTS_EACH = 4

@@ -7,23 +7,20 @@ whether the run did enough to prove anything.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from statehouse_server.storage.table_rows import StoreFailed
 
 from statehouse import Statehouse
 from tests.chaos.client import event_of
+from tests.chaos.faults import Struck
 from tests.checkers import check, history
+from tests.checkers.violation import Violation
 from tests.helpers.chain import verify_chain
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from tests.chaos.nemesis import Struck
-    from tests.checkers.violation import Violation
 
 ACKNOWLEDGED_BETWEEN_FAULTS_MIN = 10
 VIOLATIONS_SHOWN_A_RULE = 6

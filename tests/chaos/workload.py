@@ -14,14 +14,11 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.chaos.client import Client
 from tests.checkers.history import Recorder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 CLIENT_TIMEOUTS_S = (2.0, 4.0, 8.0)
 NEW_CONNECTION_SHARE = 0.002

@@ -7,17 +7,12 @@ come to rest; `check_replicas` compares the logs that single nodes tell.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tests.checkers import linearizability, order
-from tests.checkers.history import validate
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from tests.checkers.history import Event, Operation
-    from tests.checkers.violation import Violation
+from tests.checkers.history import Event, Operation, validate
+from tests.checkers.violation import Violation
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -18,15 +19,9 @@ from tests.checkers.forging import (
     precedes,
     served,
 )
-from tests.checkers.history import OK, Commit, Event, Get, Replay, Row, Scan
+from tests.checkers.history import OK, Commit, Event, Get, Operation, Replay, Row, Scan
 from tests.checkers.traffic import Recorded
 from tests.checkers.worlds import answered, renumbered, sent, store_of, swapped
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Sequence
-
-    from tests.checkers.history import Operation
 
 KINDS = Kinds()
 

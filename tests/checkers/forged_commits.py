@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import random
 
 from msgspec.structs import replace
 
@@ -22,9 +22,6 @@ from tests.checkers.forging import (
 from tests.checkers.history import FAILED, OK, UNKNOWN, Commit, Precondition, Write
 from tests.checkers.traffic import Recorded
 from tests.checkers.worlds import retold, sent, swapped
-
-if TYPE_CHECKING:
-    import random
 
 KINDS = Kinds()
 

@@ -7,21 +7,15 @@ returns is bad for certain: the victim is chosen so that no order can excuse it.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
-from tests.checkers.history import OK, UNKNOWN, Commit, Get
+from tests.checkers.history import OK, UNKNOWN, Commit, Get, Operation, Read, Write
 from tests.checkers.traffic import Recorded
 from tests.checkers.worlds import answered, retold, sent, store_of, swapped
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from tests.checkers.history import Operation, Read, Write
-
 
 Thing = TypeVar("Thing")
 

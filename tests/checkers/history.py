@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, Literal, Self
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Literal, Self
 
 import msgspec
 from msgspec import Struct
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
 
 Outcome = Literal["ok", "failed", "unknown"]
 

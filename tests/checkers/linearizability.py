@@ -15,18 +15,24 @@ import itertools
 import time
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
-from tests.checkers.history import FAILED, OK, UNKNOWN, Commit, Get, Operation, Scan
+from tests.checkers.history import (
+    FAILED,
+    OK,
+    UNKNOWN,
+    Commit,
+    Event,
+    Get,
+    Operation,
+    Precondition,
+    Scan,
+)
 from tests.checkers.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from tests.checkers.history import Event, Precondition
 
 NEVER = float("inf")
 

@@ -6,15 +6,10 @@ It believes the versions that the log tells; whether they are dense is a rule of
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING
 
-from tests.checkers.history import Row
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from tests.checkers.history import Event, Precondition
+from tests.checkers.history import Event, Precondition, Row
 
 
 class Oracle:

@@ -10,25 +10,31 @@ it sees what the others may miss, and test_order.py shows for each what only thi
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate, chain, islice
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from tests.checkers.history import FAILED, OK, Commit, Replay, Row, Scan
+from tests.checkers.history import (
+    FAILED,
+    OK,
+    Commit,
+    Event,
+    Get,
+    Operation,
+    Precondition,
+    Replay,
+    Row,
+    Scan,
+)
 from tests.checkers.oracle import Oracle, holds
 from tests.checkers.violation import Violation
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from tests.checkers.history import Event, Get, Operation, Precondition
-
-    Placed = tuple[int, float, int, float, Operation]
-    """Called, returned, place in the order, highest place that may have come before, operation."""
-    Rule = Callable[["Run"], Iterator[str]]
+Placed = tuple[int, float, int, float, Operation]
+"""Called, returned, place in the order, highest place that may have come before, operation."""
+Rule = Callable[["Run"], Iterator[str]]
 
 NEVER = float("inf")
 """When an unknown commit that is in the log returned."""

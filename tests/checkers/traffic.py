@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import random
 from bisect import bisect_right
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,10 +33,6 @@ from tests.checkers.history import (
     Write,
     Written,
 )
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterable
 
 BEGIN_US = 1_700_000_000_000_000
 

@@ -6,17 +6,12 @@ agreement with the lie, which is how a broken system looks, and harder to see th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from tests.checkers.history import OK, Commit, Get, Replay, Scan, Write
+from tests.checkers.history import OK, Commit, Event, Get, Operation, Read, Replay, Scan, Write
 from tests.checkers.traffic import Recorded, Store
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from tests.checkers.history import Event, Operation, Read
 
 Sent = tuple[str, tuple[Write, ...]]
 """txn_id and writes of one commit, as it went into the log."""

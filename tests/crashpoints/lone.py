@@ -11,16 +11,13 @@ import signal
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from statehouse.testing.processes import free_base_port, listens
 
 from statehouse import Statehouse, StatehouseError
 from tests.crashpoints.points import Found, Point, counted, counting, killing
 from tests.crashpoints.script import Script, judge_disk
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TRANSACTIONS = 40
 FIRST_CRASH = Point("sendmsg", 20)

@@ -7,15 +7,12 @@ would be quicker, and inject nothing.)
 
 from __future__ import annotations
 
+import random
 import re
 import shutil
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import random
-    from pathlib import Path
+from pathlib import Path
 
 CALLS = (
     "fdatasync",

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from tests.crashpoints.lone import Lone, born, reborn
 from tests.crashpoints.points import Found, Point, chosen
 from tests.crashpoints.three import MADE_AT_WORK, crash_one_of_three
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 REOPENED_S_MAX = 60.0
 """A machine that is busy with other things is slow; a node that is stuck is slower."""

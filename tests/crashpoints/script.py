@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from statehouse import OutcomeUnknownError, Statehouse, StatehouseError
 from tests.chaos.client import event_of, text_of
 from tests.checkers import check, history
 from tests.checkers.history import now_ns
 from tests.helpers.chain import verify_chain
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 AGENT = "script"
 KEYS = 7

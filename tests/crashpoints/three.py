@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from statehouse.testing import LocalCluster
 
 from tests.crashpoints.points import Found, Point, killing
 from tests.crashpoints.script import Script, judge_disk
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 TRANSACTIONS = 30
 COMMIT_TIMEOUT_S = 8.0

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import random
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from google.protobuf.message import DecodeError
@@ -28,9 +28,6 @@ from statehouse_server.rpc.v1 import values
 from statehouse_server.rpc.wire import commits
 
 from tests.simulation.files import SimulatedFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def peer_frames(data: bytes) -> None:

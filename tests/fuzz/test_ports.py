@@ -7,24 +7,19 @@ import pickle
 import random
 import socket
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
+from statehouse.testing import LocalCluster
 from statehouse_cluster.network import handshake, wire
 
 from statehouse import Statehouse
+from tests.conftest import StartCluster
 from tests.fuzz.targets import seeds
 from tests.helpers.seeds import seeds_of
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "3"))
 RSS_MIB_MAX = 512

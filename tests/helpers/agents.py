@@ -1,17 +1,12 @@
-"""What tests of agents do all the time: write, delete, look at what is held, and be refused."""
+"""Shortcuts for writing, deleting and reading an agent's keys in tests."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
-from statehouse import StatehouseError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse import Statehouse
+from statehouse import Statehouse, StatehouseError
 
 
 def put(client: Statehouse, agent_id: str, key: str, value: object, **metadata: object) -> int:
@@ -34,7 +29,7 @@ def values_of(client: Statehouse, agent_id: str, **options: object) -> dict[str,
 
 
 def error_message(call: Callable[..., object], *arguments: object, **options: object) -> str:
-    """What the error says that this call must raise."""
-    with pytest.raises(StatehouseError) as refused:
+    """Return the message of the StatehouseError that the call must raise."""
+    with pytest.raises(StatehouseError) as raised:
         call(*arguments, **options)
-    return str(refused.value)
+    return str(raised.value)

@@ -1,4 +1,4 @@
-"""Makes a backup of a store in this process, as `statehousectl backup` does of a node."""
+"""Creates a backup of an in-process store, in the format of `statehousectl backup`."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ async def _parts(store, folder):
 
 
 def back_up(store, folder, file, **changes):
-    """Writes a whole backup of the store; `folder` takes its copy meanwhile."""
-    copy, *data = asyncio.run(_parts(store, folder))
+    """Write a full backup of the store to `file`, using `folder` for the checkpoint."""
+    checkpoint, *data = asyncio.run(_parts(store, folder))
     data = b"".join(data)
     with file.open("wb") as out:
         writer, files = Writer(out), []
-        for each in copy.files:
-            writer.begin(each.name, each.fingerprint, each.size_bytes)
-            writer.write(data[: each.size_bytes])
+        for entry in checkpoint.files:
+            writer.begin(entry.name, entry.fingerprint, entry.size_bytes)
+            writer.write(data[: entry.size_bytes])
             files.append(writer.end())
-            data = data[each.size_bytes :]
-        facts = {
+            data = data[entry.size_bytes :]
+        fields = {
             "cluster_id": "old",
             "node_name": "n1",
             "node_uuid": "u1",
-            "commit_ts": copy.commit_ts,
-            "committed_at_us": copy.committed_at_us,
-            "chain_head": copy.chain_head.hex(),
+            "commit_ts": checkpoint.commit_ts,
+            "committed_at_us": checkpoint.committed_at_us,
+            "chain_head": checkpoint.chain_head.hex(),
             "store_format": STORE_FORMAT,
         }
-        writer.finish(Manifest(**facts | changes, files=tuple(files)))
+        writer.finish(Manifest(**fields | changes, files=tuple(files)))
     return file

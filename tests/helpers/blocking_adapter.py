@@ -17,22 +17,22 @@ from statehouse._async.subscription import AsyncSubscription
 
 CALL_S_MAX = 120
 HANDLES = (AsyncAsOf, AsyncSubscription)
-_NO_MORE = object()
+_EXHAUSTED = object()
 
 
 class BlockingAdapter:
-    """As Statehouse, on an AsyncStatehouse."""
+    """The interface of Statehouse, backed by an AsyncStatehouse."""
 
     def __init__(self, *arguments, **options):
         self._client = AsyncStatehouse(*arguments, **options)
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="loop-of-a-test")
+        self._thread = threading.Thread(target=self._loop.run_forever, name="test-event-loop")
         self._lock = threading.Lock()
         self._ended = False
         self._thread.start()
 
     def __getattr__(self, name):
-        return _facing(getattr(self._client, name), self._wait)
+        return _blocking(getattr(self._client, name), self._wait)
 
     def begin_transaction(self, *arguments, **options):
         return _Transaction(self._client.begin_transaction(*arguments, **options), self._wait)
@@ -44,13 +44,13 @@ class BlockingAdapter:
         return self._wait(self._client.transact(on_the_loop, **options))
 
     def close(self):
-        """Closes the client; it may be asked again, as tests do, until the test ends."""
+        """Close the client. The loop keeps running, so tests can still make calls."""
         self._wait(self._client.close())
 
     def end(self):
-        """Closes the client and its loop, on which nothing may be left."""
+        """Close the client and its loop, and check that no task was leaked."""
         self.close()
-        left = self._wait(_others())
+        leaked = self._wait(_leaked_tasks())
         self._wait(self._loop.shutdown_asyncgens())
         self._wait(self._loop.shutdown_default_executor())
         with self._lock:
@@ -58,7 +58,7 @@ class BlockingAdapter:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(CALL_S_MAX)
         self._loop.close()
-        assert left == [], f"tasks outlive the client: {left}"
+        assert leaked == [], f"tasks outlive the client: {leaked}"
 
     def __enter__(self):
         return self
@@ -70,20 +70,20 @@ class BlockingAdapter:
         with self._lock:
             if self._ended:
                 awaitable.close()
-                raise RuntimeError("the loop of this test is over")
+                raise RuntimeError("the test's event loop is closed")
             future = asyncio.run_coroutine_threadsafe(awaitable, self._loop)
         return future.result(CALL_S_MAX)
 
 
 class _Transaction:
-    """As Transaction, on an AsyncTransaction."""
+    """The interface of Transaction, backed by an AsyncTransaction."""
 
     def __init__(self, tx, wait):
         self._tx = tx
         self._wait = wait
 
     def __getattr__(self, name):
-        return _facing(getattr(self._tx, name), self._wait)
+        return _blocking(getattr(self._tx, name), self._wait)
 
     def __enter__(self):
         return self
@@ -93,20 +93,20 @@ class _Transaction:
 
 
 class _Handle:
-    """As AsOf and Subscription, on what the asyncio client gives in their place."""
+    """The blocking interface of an AsyncAsOf or AsyncSubscription."""
 
     def __init__(self, inner, wait):
         self._inner = inner
         self._wait = wait
 
     def __getattr__(self, name):
-        return _facing(getattr(self._inner, name), self._wait)
+        return _blocking(getattr(self._inner, name), self._wait)
 
     def __iter__(self):
-        async def begun():
+        async def start():
             return aiter(self._inner)
 
-        return _iterate(self._wait(begun()), self._wait)
+        return _iterate(self._wait(start()), self._wait)
 
     def __enter__(self):
         return self
@@ -118,44 +118,44 @@ class _Handle:
         return repr(self._inner)
 
 
-def _facing(member, wait):
-    """A member as the blocking client has it: calls that wait, iterators that block."""
+def _blocking(member, wait):
+    """Wrap an async method so that calls and iteration block."""
     if not inspect.ismethod(member):
         return member
 
     def call(*arguments, **options):
         arguments = [getattr(argument, "_inner", argument) for argument in arguments]
         if inspect.iscoroutinefunction(member):
-            told = wait(member(*arguments, **options))
-            return _Handle(told, wait) if isinstance(told, HANDLES) else told
+            result = wait(member(*arguments, **options))
+            return _Handle(result, wait) if isinstance(result, HANDLES) else result
 
-        async def called():
+        async def invoke():
             return member(*arguments, **options)
 
-        told = wait(called())
-        return _iterate(told, wait) if inspect.isasyncgen(told) else told
+        result = wait(invoke())
+        return _iterate(result, wait) if inspect.isasyncgen(result) else result
 
     return call
 
 
-def _iterate(told, wait):
-    async def following():
-        return await anext(told, _NO_MORE)
+def _iterate(iterator, wait):
+    async def next_item():
+        return await anext(iterator, _EXHAUSTED)
 
     async def closed():
-        await told.aclose()
+        await iterator.aclose()
 
     try:
-        while (item := wait(following())) is not _NO_MORE:
+        while (item := wait(next_item())) is not _EXHAUSTED:
             yield item
     finally:
         with contextlib.suppress(RuntimeError):
             wait(closed())
 
 
-async def _others():
-    """The tasks that are there for good: gRPC's own end a moment after what they served."""
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    if others:
-        _, others = await asyncio.wait(others, timeout=CALL_S_MAX / 2)
-    return list(others)
+async def _leaked_tasks():
+    """Return leaked tasks, after waiting for gRPC's own tasks to finish."""
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    if tasks:
+        _, tasks = await asyncio.wait(tasks, timeout=CALL_S_MAX / 2)
+    return list(tasks)

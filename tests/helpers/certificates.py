@@ -1,26 +1,22 @@
-"""Makes folders of certificates as `statehousectl secure` does, also wrong ones."""
+"""Creates certificate directories for tests, including invalid ones."""
 
 from __future__ import annotations
 
 import ssl
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from statehouse._x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
 
 from statehouse import _x509 as certificates
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from statehouse._x509 import KeyPair
 
 LOCAL = ("localhost", "127.0.0.1")
 
 
 class Authority:
-    """Signs whatever a test wants."""
+    """A certificate authority (CA) that signs anything."""
 
     def __init__(self, folder: Path, pair: KeyPair | None = None) -> None:
         self.folder = folder
@@ -35,15 +31,15 @@ class Authority:
         days: int = 90,
         key: object = None,
     ) -> KeyPair:
-        """A certificate for "node/NAME" or "user/NAME", made some days ago.
+        """Issue a certificate for "node/NAME" or "user/NAME", backdated by `age_days`.
 
-        key: as from another program, such as one of RSA.
+        `key` is an externally generated private key, such as an RSA key.
         """
         made_at = datetime.now(UTC) - timedelta(days=age_days)
         return certificates.make_certificate(self.pair, owner, hosts, made_at, days, key)
 
     def store(self, folder: str, pair: KeyPair) -> Path:
-        """The folder with this certificate, as a node wants it."""
+        """Write a node's certificate directory and return its path."""
         path = self.folder / folder
         path.mkdir(parents=True, exist_ok=True)
         key = path / "node.key"
@@ -54,18 +50,18 @@ class Authority:
         return path
 
     def context(self, pair: KeyPair | None, **changes: object) -> ssl.SSLContext:
-        """How somebody connects who has this certificate, or none, and trusts everybody."""
-        made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        made.check_hostname = False
-        made.verify_mode = ssl.CERT_NONE
+        """Return a client TLS context that presents `pair`, if any, and verifies nothing."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         for name, value in changes.items():
-            setattr(made, name, value)
+            setattr(context, name, value)
         if pair is not None:
-            path = self.store("stranger", pair)
-            made.load_cert_chain(path / "node.crt", path / "node.key")
-        return made
+            path = self.store("client", pair)
+            context.load_cert_chain(path / "node.crt", path / "node.key")
+        return context
 
     def node(self, name: str) -> NodeCertificates:
-        """What a node of this name proves itself with."""
+        """Return valid certificates for the named node."""
         folder = self.store(name, self.make(f"node/{name}"))
         return NodeCertificates(folder, name, [], print, print)

@@ -1,23 +1,18 @@
-"""Checks, on the disk of a node that does not run, every event and value against its hash."""
+"""Verifies the hash chain of a stopped node: every event and every value."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.model import Record
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailed
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse_server.core.errors import Reason
-    from statehouse_server.core.model import Record
-    from statehouse_server.storage.views import StateView
+from statehouse_server.storage.views import StateView
 
 
 def check_chain(view: StateView) -> None:
-    """Raises StoreFailed with the first thing that does not agree."""
+    """Raise an error for the first hash mismatch."""
     last = [row for row in view.verify() if row is not None][-1]
     assert last.finished
     if last.fault:
@@ -29,16 +24,18 @@ def check_chain(view: StateView) -> None:
 
 
 def _check_proven(view: StateView, namespace: str, agent_id: str) -> None:
-    """An agent that is proven reads as before, now and in the past."""
+    """Check that verifying an agent changes neither its current nor its historical reads."""
 
     def read() -> list[Reason | list[Record]]:
-        found: list[Reason | list[Record]] = []
+        results: list[Reason | list[Record]] = []
         for at in (view.commit_ts // 3, 2 * view.commit_ts // 3, view.commit_ts):
             try:
-                found.append([one for one in view.scan(namespace, agent_id, at=at) if one])
+                results.append(
+                    [record for record in view.scan(namespace, agent_id, at=at) if record]
+                )
             except Failure as failure:
-                found.append(failure.reason)
-        return found
+                results.append(failure.reason)
+        return results
 
     before = read()
     assert not any(view.prove(namespace, agent_id))
@@ -46,7 +43,7 @@ def _check_proven(view: StateView, namespace: str, agent_id: str) -> None:
 
 
 def verify_chain(data: Path) -> int:
-    """The commit_ts up to which the chain of a stopped node holds; StoreFailed where it breaks."""
+    """Verify a stopped node's hash chain and return its last commit_ts."""
     store = StateStore(data / "state", now_us=lambda: 0)
     try:
         with store.view() as view:

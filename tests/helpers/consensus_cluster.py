@@ -1,17 +1,19 @@
-"""Nodes of consensus in one process: real sockets, real journals, a toy state machine."""
+"""An in-process Raft cluster with real sockets, real journals and a toy state machine."""
 
 from __future__ import annotations
 
 import json
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 from statehouse.testing.processes import free_base_port
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import (
     LEVEL_MIN,
+    Entry,
     NotLeaderError,
     Outcome,
     OutcomeUnknownError,
@@ -20,12 +22,6 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from statehouse_cluster.interfaces import Entry
 
 QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4)
 PATIENT = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
@@ -38,7 +34,7 @@ class WordList:
         self._path = path
         self.words: list[str] = []
         self.levels: list[int] = []
-        """Of the entries that this node proposed."""
+        """The feature level of each entry that this node proposed."""
         self._position = Position(0, 0)
         self._configuration = b""
         if path.exists():
@@ -101,7 +97,7 @@ class WordList:
 
 
 class Node:
-    """One consensus over one directory; `ask` blocks for an outcome."""
+    """One Consensus instance with its data directory and blocking methods."""
 
     def __init__(
         self,
@@ -159,7 +155,7 @@ class Node:
 
 
 class _Ticket:
-    """A request's end, waited for by the test's thread."""
+    """A pending request whose outcome the test thread waits for."""
 
     def __init__(self) -> None:
         self._done = threading.Event()
@@ -170,7 +166,7 @@ class _Ticket:
         self._done.set()
 
     def result(self) -> int:
-        assert self._done.wait(60), "no outcome came"
+        assert self._done.wait(60), "timed out waiting for the outcome"
         assert self.outcome is not None
         if self.outcome.error is not None:
             raise self.outcome.error
@@ -185,13 +181,13 @@ def _deliver(outcomes: list[Outcome]) -> None:
 
 
 def free_addresses(count: int) -> list[str]:
-    """Nobody else takes them while a node has not begun, or is begun anew."""
+    """Reserve addresses that stay available while a node starts or restarts."""
     base = free_base_port(count)
     return [f"127.0.0.1:{base + number}" for number in range(count)]
 
 
 class Cluster:
-    """Nodes by name; each can be stopped and started again over its directory."""
+    """Nodes by name; each can be stopped and restarted with its data directory."""
 
     def __init__(self, folder: Path, size: int, **bounds: int) -> None:
         self.folder = folder
@@ -215,14 +211,14 @@ class Cluster:
         self.nodes.pop(name).stop()
 
     def leader(self) -> Node:
-        def look() -> Node | None:
+        def find_leader() -> Node | None:
             leading = [node for node in self.nodes.values() if node.leads]
             return max(leading, key=lambda n: n.consensus.status().term) if leading else None
 
-        return eventually(look, what="a leader")
+        return eventually(find_leader, what="a leader")
 
     def settle(self) -> None:
-        """Waits until each node knows the leader and has a link to each other."""
+        """Wait until every node knows the leader and is connected to every other node."""
 
         def is_settled() -> bool:
             statuses = [node.consensus.status() for node in self.nodes.values()]
@@ -234,9 +230,9 @@ class Cluster:
         eventually(is_settled, what="all connected")
 
     def stabilize_leader(self) -> None:
-        """Whoever leads now keeps the lead while the machine stands still for some seconds.
+        """Lengthen the timeouts so that the leader survives a stall of a few seconds.
 
-        A link that closes still has an election at once.
+        A closed connection still triggers an election immediately.
         """
         self.settle()
         for node in self.nodes.values():
@@ -245,23 +241,23 @@ class Cluster:
             engine._SyncObj__conf.leaderFallbackTimeout = PATIENT.leader_fallback_s
 
     def commit(self, word: str) -> int:
-        """Has the word committed, once; returns its place."""
-        is_open = False
+        """Commit the word exactly once and return its 1-based position."""
+        in_doubt = False
 
-        def try_it() -> int | None:
-            nonlocal is_open
+        def attempt() -> int | None:
+            nonlocal in_doubt
             leader = self.leader()
             try:
-                if is_open and leader.barrier() and word in leader.machine.words:
+                if in_doubt and leader.barrier() and word in leader.machine.words:
                     return leader.machine.words.index(word) + 1
                 return leader.commit(word)
             except NotLeaderError:
                 return None
             except OutcomeUnknownError:
-                is_open = True
+                in_doubt = True
                 return None
 
-        return eventually(try_it, what=f"{word} committed")
+        return eventually(attempt, what=f"{word} committed")
 
     def close(self) -> None:
         for node in self.nodes.values():

@@ -1,4 +1,4 @@
-"""Runs `statehousectl console` as a process, as people do."""
+"""Runs `statehousectl console` in a subprocess."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @contextmanager
@@ -29,14 +27,14 @@ def running_console(endpoints: str, *, credentials: str = "") -> Iterator[str]:
             console.terminate()
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     headers: dict[str, str]
     text: str
 
 
 class Browser:
-    """Asks for pages with the cookie that the printed address gives; follows no redirect."""
+    """An HTTP client that logs in through the printed URL and does not follow redirects."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -44,9 +42,11 @@ class Browser:
         self.cookie = ""
         self.cookie = self.get(address.removeprefix(self.base)).headers["set-cookie"].split(";")[0]
 
-    def get(self, path: str, data: bytes | None = None, **headers: str) -> Answer:
-        named = {name.replace("_", "-"): text for name, text in headers.items()}
-        request = urllib.request.Request(self.base + path, data, {"cookie": self.cookie} | named)
+    def get(self, path: str, data: bytes | None = None, **headers: str) -> Response:
+        request_headers = {name.replace("_", "-"): text for name, text in headers.items()}
+        request = urllib.request.Request(
+            self.base + path, data, {"cookie": self.cookie} | request_headers
+        )
         opener = urllib.request.build_opener(_NoRedirect)
         try:
             response = opener.open(request, timeout=60)
@@ -54,11 +54,11 @@ class Browser:
             response = error
         with response:
             text = response.read().decode()
-            told = {name.lower(): text for name, text in response.headers.items()}
-            return Answer(response.status, told, text)
+            response_headers = {name.lower(): text for name, text in response.headers.items()}
+            return Response(response.status, response_headers, text)
 
     def get_when(self, text: str, path: str) -> str:
-        """The page as soon as it has the text: the node that is asked may lag behind."""
+        """Poll the page until it contains the text, because the serving node may lag."""
         return eventually(lambda: text in (page := self.get(path).text) and page)
 
 

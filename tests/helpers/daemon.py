@@ -1,17 +1,14 @@
-"""One `statehoused` of a test's own, started by its command line; see `running`."""
+"""Starts a single `statehoused` process from a command line."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 DAEMON = (sys.executable, "-m", "statehouse_server.daemon")
 WAIT_S = 60
@@ -21,7 +18,7 @@ WAIT_S = 60
 def running(
     command: list[str], log: Path, phase: str = "serving"
 ) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """The process and the address clients find it at, once in that phase; stopped at the end."""
+    """Yield the process and its client address once it reaches `phase`; stop it on exit."""
     with log.open("wb") as out:
         process = subprocess.Popen(command, stdout=out, stderr=out)
     try:

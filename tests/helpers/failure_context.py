@@ -1,17 +1,14 @@
-"""Names the seed or the case in whatever fails inside a loop."""
+"""Adds the current seed or case to an exception raised inside a loop."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @contextmanager
 def failure_context(case: object) -> Iterator[None]:
-    """Adds the case to an error's text and lets the error go on."""
+    """Add the case to any exception as a note and re-raise it."""
     try:
         yield
     except BaseException as error:

@@ -1,8 +1,7 @@
-"""A consensus of one node without a log: what is proposed is applied at once.
+"""A single-node Consensus without a log, which applies proposals immediately.
 
-It stands where `statehouse_cluster.consensus.Consensus` stands, for tests of the node and its
-services above a real state store. A test may take its leadership away, hold its answers back, or
-let it lose them after it applied, as a leader does that dies.
+It lets tests run the node and its services on a real state store. A test can revoke its leadership,
+delay its responses, or drop them after applying, as a crashing leader would.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from statehouse_cluster.interfaces import (
 
 
 class FakeConsensus:
-    """Made by the node as the real one is; `last` is the one made last."""
+    """Constructed by the node like the real Consensus; `last` is the most recent instance."""
 
     last: FakeConsensus
 
@@ -65,7 +64,7 @@ class FakeConsensus:
             level=settings.level,
         )
 
-    # -- What the node calls
+    # -- Called by the node
 
     def start(self):
         self.lead()
@@ -91,12 +90,12 @@ class FakeConsensus:
         self.index += 1
         payload = self.machine.group([command], self._status.level)
         entry = Entry(self.index, 1, payload)
-        ((answer,),) = self.machine.apply([entry], Position(self.index, 1), None)
+        ((result,),) = self.machine.apply([entry], Position(self.index, 1), None)
         if self.drop_responses:
             self.drop_responses -= 1
             self._end(Outcome(ticket, error=OutcomeUnknownError()))
         else:
-            self._end(Outcome(ticket, result=answer))
+            self._end(Outcome(ticket, result=result))
 
     def propose_all(self, proposals):
         for command, ticket in proposals:
@@ -125,7 +124,7 @@ class FakeConsensus:
         self.follow(self.other)
         return self.other
 
-    # -- What a test does
+    # -- Called by tests
 
     def lead(self):
         self.set_status(cluster_id="c1", role=Role.LEADER, term=1, leader=self.me, ready=True)
@@ -134,7 +133,7 @@ class FakeConsensus:
         self.set_status(cluster_id="c1", role=Role.FOLLOWER, term=2, leader=leader, ready=False)
 
     def set_full_disks(self, *names):
-        """Leaves only these members without room on their disks."""
+        """Report these members, and no others, as out of disk space."""
         self.full = names
         self.set_status()
 

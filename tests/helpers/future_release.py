@@ -1,36 +1,32 @@
-"""Runs `statehoused` as a later release would be: it knows one feature level more.
+"""Runs `statehoused` as a simulated future release that supports one more feature level.
 
-At that level times are whole milliseconds, and a new action writes a value twice over.
+At that level, timestamps are whole milliseconds and a new action writes its value twice.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 from statehouse_server.core import feature_levels
-
-if TYPE_CHECKING:
-    from statehouse_server.core.codec import Group
-    from statehouse_server.core.model import Operation
+from statehouse_server.core.codec import Group
+from statehouse_server.core.model import Operation
 
 LEVEL = feature_levels.FEATURE_LEVEL + 1
 TWICE = 6
 
 
-def _learn() -> None:
-    """Changes the engine before anything else has looked at it."""
-    feature_levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # what a later release has instead
+def _patch_engine() -> None:
+    """Patch the engine before any other module imports it."""
+    feature_levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # simulates the future release
     feature_levels.ACTION_LEVELS = {**feature_levels.ACTION_LEVELS, TWICE: LEVEL}  # type: ignore[misc]  # as above
 
     from statehouse_server.core import validation
     from statehouse_server.core.apply import actions, commits, engine
 
     class Writes(actions.Writes):
-        def _add(self, place: int, operation: Operation) -> None:
+        def _add(self, index: int, operation: Operation) -> None:
             if operation.action == TWICE:
                 operation = msgspec.structs.replace(operation, value=operation.value * 2)
-            super()._add(place, operation)
+            super()._add(index, operation)
 
     class Commits(commits.Commits):
         def begin_group(self, group: Group, level: int) -> int:
@@ -44,7 +40,7 @@ def _learn() -> None:
 
 
 if __name__ == "__main__":
-    _learn()
+    _patch_engine()
     from statehouse_server.daemon import main
 
     main()

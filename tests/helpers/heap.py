@@ -1,4 +1,4 @@
-"""Counts what this process holds on the heap, whether Python knows of it or not."""
+"""Measures this process's heap, including allocations made outside Python."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ _libc.mallinfo2.restype = _Mallinfo
 
 
 def allocated_bytes():
-    """Bytes that were asked of glibc's malloc and not given back."""
-    found = _libc.mallinfo2()
-    return found.uordblks + found.hblkhd
+    """Return the bytes currently allocated through glibc's malloc."""
+    info = _libc.mallinfo2()
+    return info.uordblks + info.hblkhd

@@ -1,10 +1,10 @@
-"""A member that turned hostile: its links say whatever a test wants, its disk is that of a node."""
+"""A malicious member: it has a real node's identity and sends arbitrary messages."""
 
 from __future__ import annotations
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import msgspec
 from statehouse_cluster.disk.identity import DataDirectory
@@ -19,12 +19,9 @@ from statehouse_cluster.network.wire import FrameReader, frame
 
 from tests.helpers.peers import Peer, until
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 class HostileMember(Peer):
-    """Takes the place of a stopped node: the others recognise its disk at its address."""
+    """Impersonates a stopped node, using its data directory and address."""
 
     def __init__(self, folder: Path, name: str, address: str) -> None:
         directory = DataDirectory.open(folder / name)
@@ -48,19 +45,19 @@ class HostileMember(Peer):
         is_owner = hello.boot_asked == self.boots.current
         if hello.purpose == "probe":
             return msgspec.structs.replace(reply, owns_boot=is_owner)
-        return refused(reply, "not-ready", "hostile nodes listen to nobody")
+        return refused(reply, "not-ready", "a hostile node accepts no connections")
 
     def introduce(self, name: str, address: str) -> None:
-        """Lets a node recognise this disk; from then on it takes every hello of this boot."""
+        """Complete rollback detection with a node, so that it accepts this boot ID from now on."""
         self.links.dial(name, address)
         until(lambda: name in self.links.connected, self, what=f"a link to {name}")
         self.links.drop(name)
 
 
 def send_after_hello(address: str, hello: Hello, payload: bytes) -> HelloReply | None:
-    """Says hello, then something else, and returns when the node has dealt with both.
+    """Send a hello and then the payload, and wait until the node has processed both.
 
-    None if it closed the connection without a reply.
+    Returns None if the node closed the connection without a reply.
     """
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=10) as link:
@@ -68,8 +65,8 @@ def send_after_hello(address: str, hello: Hello, payload: bytes) -> HelloReply |
         reader, reply = FrameReader(), None
         with contextlib.suppress(ConnectionError):
             while data := link.recv(65536):
-                for answer in reader.feed(data):
-                    reply = decode_reply(answer)
+                for message in reader.feed(data):
+                    reply = decode_reply(message)
                     link.sendall(frame(payload))
                     link.shutdown(socket.SHUT_WR)
         return reply

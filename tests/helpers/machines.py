@@ -1,4 +1,4 @@
-"""Machines of an operator, all of them here, on which a test does what operations.md says."""
+"""Simulates an operator's hosts on this machine, to run the procedures in the operations guide."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.helpers.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations.md"
 
-# A reader starts a node in the background and goes on when it is there.
+# Start each node in the background and wait until it is up, as a reader would.
 STARTS = """
 statehoused() {
   case $1 in restore|recover) command statehoused "$@"; return;; esac
@@ -39,19 +39,19 @@ data_dir = "{data}"
 
 
 def section(heading):
-    """The snippets under a heading of the page."""
+    """Return the snippets under a heading of the operations guide."""
     body = PAGE.read_text("utf-8").partition(f"\n## {heading}\n")[2]
     return markdown.snippets(heading, re.split(r"^## ", body, flags=re.MULTILINE)[0])
 
 
 class Machines:
-    """Three machines of an operator, all of them here."""
+    """Simulated hosts that share one working directory."""
 
     def __init__(self, folder, size=3):
         self.folder = folder
-        # It only knows free ports.
-        places = LocalCluster(folder / "places", nodes=size)
-        self.nodes = [places.node(number) for number in range(1, size + 1)]
+        # Never started; used only to allocate free ports.
+        layout = LocalCluster(folder / "places", nodes=size)
+        self.nodes = [layout.node(number) for number in range(1, size + 1)]
         (folder / "starts").write_text(STARTS)
         bin_folder = Path(sys.executable).parent
         self.environment = {
@@ -61,62 +61,66 @@ class Machines:
             "STATEHOUSE_URL": self.nodes[0].client_address,
         }
         self.replacements = {" &\n": "\n", "/etc/statehouse.toml": "statehouse.toml"}
-        for number, place in enumerate(self.nodes, 1):
-            self.replacements[f"127.0.0.1:5005{number}"] = place.client_address
-            self.replacements[f"127.0.0.1:5105{number}"] = place.peer_address
-            self.replacements[f"10.0.0.{number}:51051"] = place.peer_address
+        for number, node in enumerate(self.nodes, 1):
+            self.replacements[f"127.0.0.1:5005{number}"] = node.client_address
+            self.replacements[f"127.0.0.1:5105{number}"] = node.peer_address
+            self.replacements[f"10.0.0.{number}:51051"] = node.peer_address
 
     def run_section(self, heading, which=slice(None)):
-        """Does what the page says under a heading, or some of its snippets."""
+        """Run the snippets under a heading, or the slice `which` of them."""
         snippets = section(heading)[which]
-        done = markdown.run(
+        executed = markdown.run(
             snippets,
             folder=self.folder,
             environment=self.environment,
             replacements=self.replacements,
         )
-        assert done > 0
+        assert executed > 0
 
     def run(self, command):
-        """Runs a command as the page would show it."""
+        """Run a shell command like a snippet of the guide."""
         snippet = markdown.Snippet("test", 1, "sh", command)
         markdown.run([snippet], folder=self.folder, environment=self.environment, replacements={})
 
     def node(self, number, *, joins=False):
-        """The flags of a node with certificates."""
-        place, name = self.nodes[number - 1], f"n{number}"
-        peers = [f"n{one}={other.peer_address}" for one, other in enumerate(self.nodes[:3], 1)]
+        """Return the command-line flags of a node that uses TLS."""
+        node, name = self.nodes[number - 1], f"n{number}"
+        peers = [f"n{index}={peer.peer_address}" for index, peer in enumerate(self.nodes[:3], 1)]
         return (
-            f"--name {name} --listen {place.client_address} --data data-{name} "
-            f"--secure secure/{name} --peer-listen {place.peer_address} "
+            f"--name {name} --listen {node.client_address} --data data-{name} "
+            f"--secure secure/{name} --peer-listen {node.peer_address} "
             + ("--join" if joins else f"--peers {','.join(peers)}")
         )
 
     def write_config(self, number, data, *, joins=False):
-        """Writes /etc/statehouse.toml of a machine."""
-        place = self.nodes[number - 1]
+        """Write a host's /etc/statehouse.toml."""
+        node = self.nodes[number - 1]
         self.replacements["/var/lib/statehouse/data"] = str(self.folder / data)
-        text = SETTINGS.format(name=f"n{number}", listen=place.client_address, data=data)
+        text = SETTINGS.format(name=f"n{number}", listen=node.client_address, data=data)
         if joins:
-            text += f'join = true\npeer_listen = "{place.peer_address}"'
+            text += f'join = true\npeer_listen = "{node.peer_address}"'
         else:
-            peers = [f'n{one} = "{other.peer_address}"' for one, other in enumerate(self.nodes, 1)]
+            peers = [
+                f'n{index} = "{peer.peer_address}"' for index, peer in enumerate(self.nodes, 1)
+            ]
             text += "\n".join(["[peers]", *peers])
         (self.folder / "statehouse.toml").write_text(text)
 
     def pids(self):
-        """The processes that were started and still run, in their order."""
+        """Return the processes that are still running, in start order."""
         started = [int(pid) for pid in (self.folder / "pids").read_text().split()]
         return [pid for pid in started if self._runs(pid)]
 
     def kill(self, *pids):
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda pid=pid: not self._runs(pid), what=f"the end of process {pid}")
+            eventually(lambda pid=pid: not self._runs(pid), what=f"process {pid} to exit")
 
     def _runs(self, pid):
-        """Whether any thread of it is left, which holds ports and locks; by now the pid may be that
-        of somebody else, who works elsewhere."""
+        """Return whether any thread of the process is left, still holding ports and locks.
+
+        The working directory is compared because the PID may have been reused.
+        """
         for folder in Path(f"/proc/{pid}/task").glob("*/cwd"):
             with suppress(FileNotFoundError, ProcessLookupError):
                 if folder.readlink() == self.folder:

@@ -1,9 +1,9 @@
-"""Runs what the written pages show: their Python and their shell, in the order a reader meets them.
+"""Runs the Python and shell snippets of a Markdown page in order.
 
-A page's Python shares one namespace. Shell blocks run under bash; of a `console` block the lines
-after `$ ` run, and what is shown below each must be what it prints, `...` standing for anything.
-`<!-- not run: reason -->` on the line above a block exempts it; `<!-- file: NAME -->` saves it for
-the shell under that name. It knows no cluster.
+Python blocks of one page share a namespace. Shell blocks run under bash. In a `console` block, each
+line starting with `$ ` is run and its output must match the lines below it, where `...` matches
+anything. `<!-- not run: reason -->` above a block skips it, and `<!-- file: NAME -->` saves it
+under that name instead.
 """
 
 from __future__ import annotations
@@ -11,12 +11,9 @@ from __future__ import annotations
 import doctest
 import re
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
+from pathlib import Path
 
 SHELL_TIMEOUT_S = 240
 SHELL = ("bash", "sh", "shell")
@@ -27,9 +24,10 @@ FENCE = re.compile(r"^(?P<indent>\s*)```(?P<language>[a-zA-Z0-9_+-]*)\s*$")
 
 @dataclass(frozen=True)
 class Snippet:
-    """One fenced block; `line` is that of its first line of code, `not_run` why it is exempt.
+    """A fenced code block.
 
-    `file` is the name it is saved under; "": it is not.
+    `line` is its first line of code, `not_run` the reason it is skipped, and `file` the name it is
+    saved under, if any.
     """
 
     page: str
@@ -49,8 +47,8 @@ class Snippet:
 
 
 def snippets(page: str, text: str) -> list[Snippet]:
-    """Every fenced block of a page, in order; ValueError for a fence that is never closed."""
-    found: list[Snippet] = []
+    """Return the fenced blocks of a page in order; raise ValueError for an unclosed fence."""
+    blocks: list[Snippet] = []
     lines = text.splitlines()
     reason, file, number = "", "", 0
     while number < len(lines):
@@ -64,11 +62,11 @@ def snippets(page: str, text: str) -> list[Snippet]:
             end = _closing(lines, number, page)
             code = [inner.removeprefix(fence["indent"]) for inner in lines[number:end]]
             joined = "\n".join(code) + "\n"
-            found.append(Snippet(page, number + 1, fence["language"], joined, reason, file))
+            blocks.append(Snippet(page, number + 1, fence["language"], joined, reason, file))
             reason, file, number = "", "", end + 1
         elif line.strip():
             reason = file = ""
-    return found
+    return blocks
 
 
 def _closing(lines: list[str], start: int, page: str) -> int:
@@ -79,7 +77,7 @@ def _closing(lines: list[str], start: int, page: str) -> int:
 
 
 class PageFailure(AssertionError):
-    """A snippet that does not do what its page says."""
+    """A snippet failed or printed something other than what the page shows."""
 
 
 def run(
@@ -89,10 +87,10 @@ def run(
     environment: Mapping[str, str],
     replacements: Mapping[str, str],
 ) -> int:
-    """Runs a page's snippets and returns how many; PageFailure names the first that fails.
+    """Run a page's snippets and return how many ran; raise PageFailure for the first failure.
 
-    Shell runs in `folder` with `environment`; Python runs here, with `__name__` as a script has.
-    `replacements` puts what is there in place of what a reader would have.
+    Shell snippets run in `folder` with `environment`. Python snippets run in this process as
+    `__main__`. `replacements` maps text in the page, such as addresses, to the values to use.
     """
     namespace: dict[str, object] = {"__name__": "__main__"}
     ran = 0
@@ -103,8 +101,8 @@ def run(
         if not snippet.runs or snippet.not_run:
             continue
         code = snippet.code
-        for written, actual in replacements.items():
-            code = code.replace(written, actual)
+        for placeholder, actual in replacements.items():
+            code = code.replace(placeholder, actual)
         if snippet.language == "python":
             _run_python(snippet, code, namespace)
         elif snippet.language == "console":
@@ -116,14 +114,14 @@ def run(
 
 
 def save(page: list[Snippet], folder: Path) -> None:
-    """Saves the blocks that have a file's name."""
+    """Save the blocks that have a file name."""
     for snippet in page:
         if snippet.file:
             (folder / snippet.file).write_text(snippet.code, "utf-8")
 
 
 def _run_python(snippet: Snippet, code: str, namespace: dict[str, object]) -> None:
-    # Blank lines in front make a traceback's line numbers those of the page.
+    # Pad with blank lines so that tracebacks show the page's line numbers.
     shifted = "\n" * (snippet.line - 1) + code
     try:
         exec(compile(shifted, snippet.page, "exec"), namespace)
@@ -135,14 +133,14 @@ def _run_console(snippet: Snippet, code: str, folder: Path, environment: Mapping
     checker = doctest.OutputChecker()
     flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
     for session in re.split(r"^\$ ", code, flags=re.MULTILINE)[1:]:
-        command, _, shown = session.partition("\n")
+        command, _, expected = session.partition("\n")
         printed = _run_shell(snippet, command, folder, environment)
-        if shown.strip() and not checker.check_output(shown.strip(), printed.strip(), flags):
-            raise PageFailure(f"{snippet.place}: {command}\nprints:\n{printed}\nnot:\n{shown}")
+        if expected.strip() and not checker.check_output(expected.strip(), printed.strip(), flags):
+            raise PageFailure(f"{snippet.place}: {command}\nprints:\n{printed}\nnot:\n{expected}")
 
 
 def _run_shell(snippet: Snippet, code: str, folder: Path, environment: Mapping[str, str]) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", code],
         cwd=folder,
         env=dict(environment),
@@ -153,6 +151,8 @@ def _run_shell(snippet: Snippet, code: str, folder: Path, environment: Mapping[s
         timeout=SHELL_TIMEOUT_S,
         check=False,
     )
-    if done.returncode != 0:
-        raise PageFailure(f"{snippet.place}: exit code {done.returncode}\n{code}\n{done.stdout}")
-    return done.stdout
+    if result.returncode != 0:
+        raise PageFailure(
+            f"{snippet.place}: exit code {result.returncode}\n{code}\n{result.stdout}"
+        )
+    return result.stdout

@@ -1,38 +1,32 @@
-"""Changes of members as operators make them: repeated until the cluster says that they are done.
+"""Membership changes, retried until the cluster confirms them.
 
-An election or a slow disk may interrupt each of them. Then it is repeated, as docs/operations.md
-says.
+An election or a slow disk can interrupt a change. The operations guide says to retry it.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from statehouse import StatehouseError
+from statehouse import Statehouse, StatehouseError
 from tests.helpers.waiting import eventually
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse import Statehouse
-
-PATIENCE_S = 120.0
-"""Longer than the time that a client gives to one call."""
+TIMEOUT_S = 120.0
+"""Longer than the client's timeout for a single call."""
 
 
 def add(client: Statehouse, peer_address: str) -> None:
-    """Adds the node that waits there; every addition is repeated once, so that this works."""
+    """Add the joining node at this address. Always retries once, which tests idempotence."""
     done = f"at {peer_address} belongs to this cluster already"
     _repeat(lambda: list(client.add_member(peer_address)), done, f"the node {done}")
 
 
 def remove(client: Statehouse, name: str) -> None:
-    """Removes a member, who may lead."""
+    """Remove a member, which may be the leader."""
     _repeat(lambda: client.remove_member(name), f"no member named {name}", f"{name} removed")
 
 
 def transfer_leadership(client: Statehouse, name: str = "") -> None:
-    """Gives the lead to a member, by default to any other one."""
+    """Transfer leadership to the named member, or by default to any other member."""
 
     def leads() -> bool:
         try:
@@ -41,19 +35,19 @@ def transfer_leadership(client: Statehouse, name: str = "") -> None:
             raise AssertionError(str(error)) from None
         return not name or client.cluster_status().leader_name == name
 
-    eventually(leads, timeout_s=PATIENCE_S, what=f"{name or 'another one'} leads")
+    eventually(leads, timeout_s=TIMEOUT_S, what=f"{name or 'another member'} leads")
 
 
-def _repeat(change: Callable[[], object], refusal: str, what: str) -> None:
-    """Until the change is refused because it is done."""
+def _repeat(change: Callable[[], object], done_message: str, what: str) -> None:
+    """Retry the change until it fails with the error that means it is already done."""
 
     def is_done() -> bool:
         try:
             change()
         except StatehouseError as error:
-            if refusal not in str(error):
+            if done_message not in str(error):
                 raise AssertionError(str(error)) from None
             return True
         return False
 
-    eventually(is_done, timeout_s=PATIENCE_S, what=what)
+    eventually(is_done, timeout_s=TIMEOUT_S, what=what)

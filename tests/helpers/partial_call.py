@@ -1,4 +1,4 @@
-"""Sends the beginning of a gRPC message and never its end, as no gRPC client would."""
+"""A raw HTTP/2 client that sends the start of a gRPC message and never finishes it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _FRAME_BYTES_MAX = 16384
 
 
 class PartialCall:
-    """One connection with one call; obeys HTTP/2's windows, so only the message is wrong."""
+    """One call on its own connection. It obeys flow control, so only the message is invalid."""
 
     def __init__(self, address: str, path: str) -> None:
         host, _, port = address.rpartition(":")
@@ -37,24 +37,26 @@ class PartialCall:
         self._socket.sendall(_frame(_HEADERS, _END_HEADERS, 1, block))
 
     def send(self, size_bytes: int, announced_bytes: int) -> bool:
-        """Sends so much of a message that is announced as longer; False if the node hangs up."""
-        left = struct.pack(">BI", 0, announced_bytes) + bytes(size_bytes)
+        """Send `size_bytes` of a longer announced message; return False if the node disconnects."""
+        remaining = struct.pack(">BI", 0, announced_bytes) + bytes(size_bytes)
         try:
-            while left:
-                room = min(*self._windows.values(), _FRAME_BYTES_MAX)
-                if room <= 0:
+            while remaining:
+                window = min(*self._windows.values(), _FRAME_BYTES_MAX)
+                if window <= 0:
                     self._read()
                     continue
-                part, left = left[:room], left[room:]
+                part, remaining = remaining[:window], remaining[window:]
                 self._socket.sendall(_frame(_DATA, 0, 1, part))
                 self.sent_bytes += len(part)
-                self._windows = {stream: left - len(part) for stream, left in self._windows.items()}
+                self._windows = {
+                    stream: remaining - len(part) for stream, remaining in self._windows.items()
+                }
         except (OSError, EOFError):
             return False
         return True
 
     def is_closed(self) -> bool:
-        """Reads on until the node ends the connection, or is silent for 5 s."""
+        """Read until the node closes the connection (True) or is silent for 5 s (False)."""
         try:
             while True:
                 self._read()

@@ -1,7 +1,7 @@
-"""Nodes that are nothing but their peer links, on real loopback sockets, several in one thread.
+"""Peers that have only the network layer, without Raft, on real loopback sockets.
 
-A `Peer` records its links' callbacks; `until` runs the pollers and timers of all peers given
-until a condition holds. It knows no Raft.
+A `Peer` records the callbacks of its links. `until` runs the pollers and timers of several peers in
+one thread until a condition holds.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import Member
+from statehouse_cluster.interfaces import Certificates, Member
 from statehouse_cluster.network.handshake import (
     Hello,
     HelloReply,
@@ -23,19 +23,14 @@ from statehouse_cluster.network.handshake import (
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller
+from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.network.wire import FrameReader, frame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_cluster.interfaces import Certificates
-    from statehouse_cluster.network.tls import Stream
 
 DEADLINE_S = 60.0
 
 
 class Peer:
-    """One node; it knows the members it is given, and answers hellos as a member of them."""
+    """A node that replies to hellos as a member of a fixed cluster."""
 
     def __init__(
         self,
@@ -62,7 +57,7 @@ class Peer:
         self.reports: list[str] = []
         self.react: Callable[[str, dict[str, object]], None] = lambda name, message: None
         self.ahead_s = 0.0
-        """Added to the clock, so that a test need not wait for a timer."""
+        """Clock offset, which lets a test fire timers without waiting."""
         self.links = PeerLinks(
             self.hello(),
             self.poller,
@@ -150,9 +145,9 @@ def until(
 def raw_link(
     peer: Peer, hello: Hello, *others: Peer, extra: bytes = b""
 ) -> tuple[socket.socket, HelloReply | None]:
-    """A plain socket that said a hello to the peer, and the reply; None if it was closed instead.
+    """Send a hello over a plain socket; return the socket and the reply, or None if it closed.
 
-    The socket is non-blocking. `extra` is sent in one piece with the hello.
+    The socket is non-blocking. `extra` is sent in the same write as the hello.
     """
     connection = socket.create_connection(("127.0.0.1", peer.port))
     connection.sendall(frame(encode_hello(hello)) + extra)
@@ -161,14 +156,14 @@ def raw_link(
     replies: list[bytes] = []
     ended: list[bool] = []
 
-    def answered() -> bool:
+    def has_reply() -> bool:
         with contextlib.suppress(BlockingIOError):
             data = connection.recv(65536)
             replies.extend(reader.feed(data))
             ended.extend([True] if not data else [])
         return bool(replies or ended)
 
-    until(answered, peer, *others, what="a reply to the hello")
+    until(has_reply, peer, *others, what="a reply to the hello")
     return connection, decode_reply(replies[0]) if replies else None
 
 

@@ -1,4 +1,4 @@
-"""A cluster whose clients prove who they are, made as `statehousectl secure init` makes one."""
+"""A cluster with TLS and client authentication."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.helpers.waiting import eventually
 
 
 class SecureCluster:
-    """`with` starts it, and kills its nodes at the end."""
+    """A context manager that starts the nodes and kills them on exit."""
 
     def __init__(self, folder, *, nodes=3, clients="tokens", flags=()):
         self.folder = folder
         self._clients = clients
         self._flags = flags
-        self._places = LocalCluster(folder / "nodes", nodes=nodes)
-        self.nodes = [self._places.node(number) for number in range(1, nodes + 1)]
+        self._layout = LocalCluster(folder / "nodes", nodes=nodes)
+        self.nodes = [self._layout.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
         now = datetime.now(UTC)
         self.ca = Authority.create(folder / "secure", hosts, 1, now, 90)
@@ -37,7 +37,7 @@ class SecureCluster:
         for node in self.nodes:
             self.start(node)
         with self.client() as admin:
-            eventually(lambda: _answers(admin, self._clients))
+            eventually(lambda: _is_ready(admin, self._clients))
         return self
 
     def __exit__(self, *_):
@@ -46,13 +46,13 @@ class SecureCluster:
             assert node.ends(20)
 
     def start(self, node, *flags):
-        peers = ",".join(f"{one.name}={one.peer_address}" for one in self.nodes)
+        peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
         secure = ["--secure", str(self.folder / "secure" / node.name), "--clients", self._clients]
         node.start([*(flags or ("--peers", peers)), *secure, *self._flags])
 
     def join(self):
-        """Starts and adds a further node; returns it."""
-        node = self._places.node(len(self.nodes) + 1)
+        """Start a new node, add it to the cluster and return it."""
+        node = self._layout.node(len(self.nodes) + 1)
         self.ca.make_node(node.name, ["127.0.0.1"])
         self.start(node, "--join")
         with self.client() as admin:
@@ -63,54 +63,57 @@ class SecureCluster:
 
     @contextmanager
     def restored(self, backup):
-        """The node of another cluster, which is made from a backup and knows the same users."""
+        """Yield a new single-node cluster restored from the backup, with the same users."""
         node = LocalCluster(self.folder / "restored", nodes=1).node(1)
-        place = ["--listen", node.client_address, "--peer-listen", node.peer_address]
-        place += ["--name", node.name, "--data", str(node.data)]
-        restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *place]
+        flags = ["--listen", node.client_address, "--peer-listen", node.peer_address]
+        flags += ["--name", node.name, "--data", str(node.data)]
+        restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *flags]
         subprocess.run(restore, check=True, capture_output=True, timeout=60)
         self.start(node, "--peers", f"{node.name}={node.peer_address}")
         try:
-            # A client gives up soon where nobody ever listened.
+            # A client fails fast if it never reached a node, so wait first.
             eventually(lambda: "now=serving" in node.log.read_text())
             yield node
         finally:
             node.signal(signal.SIGKILL)
             assert node.ends(20)
 
-    def client(self, user="admin", **more):
+    def client(self, user="admin", **options):
         """A client with the credentials of that user."""
         url = [node.client_address for node in self.nodes]
-        return Statehouse(url, credentials=self.folder / f"secure/{user}.toml", **more)
+        return Statehouse(url, credentials=self.folder / f"secure/{user}.toml", **options)
 
-    def call(self, *about, **fields):
-        """As `ask`, but asks again while the node cannot tell who it is, as the SDK does."""
+    def call(self, *arguments, **fields):
+        """Like `call_once`, but retry, as the SDK does, while the node cannot authenticate yet."""
         for _ in range(20):
-            answer = self.call_once(*about, **fields)
-            if not isinstance(answer, grpc.RpcError) or "may not know yet" not in answer.details():
+            response = self.call_once(*arguments, **fields)
+            if (
+                not isinstance(response, grpc.RpcError)
+                or "may not know yet" not in response.details()
+            ):
                 break
-        return answer
+        return response
 
     def call_once(self, node, service, name, *headers, user="admin", **fields):
-        """A call without the SDK: the response, or the error; it has the user's certificate."""
+        """Make a raw gRPC call with the user's certificate; return the response or the error."""
         method = methods(service)[name]
-        texts = [self.credentials(user).get(name) for name in ("ca", "key", "certificate")]
-        credentials = grpc.ssl_channel_credentials(*[text and text.encode() for text in texts])
+        pems = [self.credentials(user).get(name) for name in ("ca", "key", "certificate")]
+        credentials = grpc.ssl_channel_credentials(*[text and text.encode() for text in pems])
         with grpc.secure_channel(node.client_address, credentials) as channel:
             start = channel.unary_stream if method.server_streaming else channel.unary_unary
             call = start(method.path, method.request.SerializeToString, method.response.FromString)
             try:
-                answer = call(method.request(**fields), metadata=headers, timeout=20)
-                return list(answer) if method.server_streaming else answer
+                response = call(method.request(**fields), metadata=headers, timeout=20)
+                return list(response) if method.server_streaming else response
             except grpc.RpcError as error:
                 return error
 
     def credentials(self, user="admin"):
-        """What the credentials of a user have."""
+        """Return the contents of a user's credentials file."""
         return tomllib.loads((self.folder / f"secure/{user}.toml").read_text())
 
     def create_user(self, name, *grants, roles=()):
-        """Makes a user with these rights, and credentials with a token."""
+        """Create a user with these permissions and write its credentials file; return the token."""
         with self.client() as admin:
             if grants:
                 admin.set_role(f"of-{name}", grants)
@@ -122,14 +125,13 @@ class SecureCluster:
         return token
 
     def wait_for(self, admin, commit_ts):
-        """Returns when every node has this commit: one that lags behind takes its user for a
-        stranger, or for one who still has his rights."""
+        """Wait until every node has applied the commit; lagging nodes use old permissions."""
         for node in self.nodes:
             status = partial(admin.cluster_status, node.client_address)
             eventually(lambda status=status: status().commit_ts >= commit_ts)
 
 
-def _answers(client, clients):
+def _is_ready(client, clients):
     try:
         return client.access().users or clients == "certificates"
     except StatehouseError:

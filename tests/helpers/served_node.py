@@ -1,7 +1,7 @@
-"""A node with its real store and its real gRPC server in this process, over a lone consensus.
+"""An in-process node with a real store and gRPC server on top of a fake consensus.
 
-`serving` gives a `ServedNode`: calls by service and method name, the node, and the consensus to
-script. Everything happens on one event loop; `run` bounds it.
+`serving` yields a `ServedNode`, which makes calls by service and method name and exposes the node
+and its consensus. Everything runs on one event loop, which `run` starts with a timeout.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CLIENT = b"client-of-a-test"
 
 
 def run(scenario, *arguments):
-    """Runs one scenario to its end, within some minutes."""
+    """Run an async scenario with a timeout."""
 
     async def bounded():
         async with asyncio.timeout(200):
@@ -50,14 +50,14 @@ def run(scenario, *arguments):
 
 
 class CallError(Exception):
-    """A call that failed: its code, its text, and its details or None."""
+    """A failed call: its status code, message and error details, if any."""
 
     def __init__(self, error):
         super().__init__(f"{error.code()} {error.details()}")
         self.code = error.code()
         self.text = error.details()
-        told = dict(error.trailing_metadata() or ()).get(DETAILS_KEY)
-        self.details = None if told is None else common_pb2.ErrorDetails.FromString(told)
+        details = dict(error.trailing_metadata() or ()).get(DETAILS_KEY)
+        self.details = None if details is None else common_pb2.ErrorDetails.FromString(details)
 
     @property
     def reason(self):
@@ -65,7 +65,7 @@ class CallError(Exception):
 
 
 class ServedNode:
-    """One node and a client of it."""
+    """A node and a raw gRPC client connected to it."""
 
     def __init__(self, node, server, consensus, port):
         self.node = node
@@ -76,12 +76,12 @@ class ServedNode:
         self._sequence = 0
 
     async def call(self, service, name, /, timeout=20, **fields):
-        """The response of a unary call, the list of messages of a streamed one."""
+        """Return the response of a unary call, or the list of messages of a streaming call."""
         method = methods(SERVICES[service])[name]
         return await self.send(service, name, method.request(**fields).SerializeToString(), timeout)
 
     async def send(self, service, name, payload, timeout=20):
-        """As `call`, with the request's bytes."""
+        """Like `call`, but with a serialized request."""
         method = methods(SERVICES[service])[name]
         try:
             if method.server_streaming:
@@ -94,7 +94,7 @@ class ServedNode:
             raise CallError(error) from None
 
     def stream(self, service, name, /, **fields):
-        """A streamed call to read from."""
+        """Start a streaming call."""
         method = methods(SERVICES[service])[name]
         start = self.channel.unary_stream(
             method.path,
@@ -104,17 +104,18 @@ class ServedNode:
         return start(method.request(**fields))
 
     async def expect_error(self, service, name, /, **fields):
-        """The refusal of a call that must fail."""
+        """Return the error of a call that must fail."""
         try:
-            answer = await self.call(service, name, **fields)
-        except CallError as refusal:
-            return refusal
-        raise AssertionError(f"{name} was answered with {answer}")
+            response = await self.call(service, name, **fields)
+        except CallError as error:
+            return error
+        raise AssertionError(f"{name} unexpectedly returned {response}")
 
     async def commit(self, *operations, sequence=None, **fields):
-        """Commits through the native service.
+        """Commit through the v2 API.
 
-        Each operation is agent, key, JSON text or None; or a mark, as the functions below give it.
+        Each operation is a tuple (agent, key, JSON text or None), or a dict built by the functions
+        below.
         """
         if sequence is None:
             self._sequence += 1
@@ -124,44 +125,44 @@ class ServedNode:
             "Commit",
             op_id={"client_id": CLIENT, "sequence": sequence},
             operations=[
-                told if isinstance(told, dict) else operation(*told) for told in operations
+                item if isinstance(item, dict) else operation(*item) for item in operations
             ],
             **fields,
         )
 
 
 def operation(agent_id, key, text, namespace="ns"):
-    """An operation of the wire: JSON text, bytes, or None for a delete."""
-    told = {"namespace": namespace, "agent_id": agent_id, "key": key}
+    """Build a write of JSON text or bytes, or a delete if `text` is None."""
+    fields = {"namespace": namespace, "agent_id": agent_id, "key": key}
     if isinstance(text, bytes):
-        told["value"] = {"raw": text}
+        fields["value"] = {"raw": text}
     elif text is not None:
-        told["value"] = {"json": text.encode()}
-    return told
+        fields["value"] = {"json": text.encode()}
+    return fields
 
 
 def label(agent_id, name, commit_ts, **mark):
-    """An operation that gives a point of the agent a name; 0: that takes the name away."""
+    """Build an operation that sets a label, or deletes it if commit_ts is 0."""
     return _mark(agent_id, {"label": {"name": name, "commit_ts": commit_ts}, **mark})
 
 
 def fork(agent_id, parent_id, commit_ts):
-    """An operation by which an agent begins as another was."""
+    """Build an operation that forks an agent from its parent at commit_ts."""
     return _mark(agent_id, {"fork": {"parent_id": parent_id, "commit_ts": commit_ts}})
 
 
 def lease(agent_id, name, holder="", ttl_us=0, **fields):
-    """An operation that takes a lease; without a ttl it ends one."""
+    """Build an operation that acquires a lease, or releases it if there is no TTL."""
     return _mark(agent_id, {"lease": {"name": name, "holder": holder, "ttl_us": ttl_us, **fields}})
 
 
 def rule(agent_prefix="", **rule):
-    """An operation that says what is kept of agents."""
+    """Build an operation that sets a retention rule."""
     return _mark("", {"rule": {"agent_prefix": agent_prefix, **rule}})
 
 
 def cursor(name, through=0, *, if_version=None, **cursor):
-    """An operation that remembers how far a named reader has come."""
+    """Build an operation that saves a cursor's position."""
     mark = {"cursor": {"name": name, "through": through, **cursor}}
     if if_version is not None:
         mark |= {"if_version": if_version, "if_version_given": True}
@@ -178,7 +179,7 @@ def _now_us():
 
 @asynccontextmanager
 async def serving(directory, now_us=_now_us):
-    """A node that leads a cluster of one."""
+    """Yield a node that leads a single-node cluster."""
     files = NodeFiles(directory / "data", "n1", now_us=now_us)
     server = RpcServer()
     port = server.bind("127.0.0.1", 0)
@@ -206,6 +207,6 @@ async def serving(directory, now_us=_now_us):
 
 
 async def drain(stream):
-    """The error that ends a streamed call, after whatever it still tells."""
+    """Read a stream until it raises its final error."""
     while True:
         await stream.read()

@@ -11,8 +11,8 @@ from statehouse.testing.processes import HOST, clean_environment, free_base_port
 from tests.helpers.waiting import eventually
 
 WAIT_S = 120
-# The node's own program. Only the wall clock is shifted: durations stay real. Retention would
-# otherwise start its first pass after five seconds.
+# The daemon's entry point. Only the wall clock is shifted; durations are unaffected.
+# Retention would otherwise start its first pass after five seconds.
 _SHIFTED = """
 import runpy, sys, time
 offset_ns, real_time_ns = int(sys.argv.pop(1)) * 10**9, time.time_ns

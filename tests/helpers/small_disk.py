@@ -1,4 +1,4 @@
-"""A node on a small file system of its own."""
+"""Runs a node on a small private file system."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def fill(path, size):
 
 @contextlib.contextmanager
 def small_disk_node(tmp_path, *, mib, daemon=DAEMON):
-    """A node alone whose data lies on a small disk of its own, mounted for its process only."""
+    """Yield a single node whose data is on a small tmpfs in its own mount namespace."""
     disk = tmp_path / "disk"
     disk.mkdir()
     script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'
     isolated = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, str(disk)]
     if subprocess.run([*isolated, "true"], capture_output=True).returncode != 0:
-        needs("it lets nobody mount a disk in a namespace of its own")
+        needs("unprivileged mount namespaces are not available")
     command = [*isolated, *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
     command += ["--disk-reserve-mib", "64"]
     with running(command, tmp_path / "log") as (process, address):

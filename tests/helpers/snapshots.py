@@ -1,30 +1,27 @@
-"""Two nodes' snapshot transfers in memory: a clock, disks and connections that a test moves."""
+"""In-memory snapshot transfers with a test-controlled clock, disks and connections."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from statehouse_cluster.interfaces import Position
 from statehouse_cluster.network.wire import FrameReader, WireError
+from statehouse_cluster.snapshots.download import Download
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 from tests.simulation.files import SimulatedFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from statehouse_cluster.snapshots.download import Download
 
 ROOT = Path("/disk")
 RESERVE_BYTES = 64 * 1024 * 1024
 
 
 class Checkpoints:
-    """As much of a state machine as a leader's snapshots need; `files` is its state."""
+    """A minimal state machine for creating snapshots; `files` is its state."""
 
     def __init__(self, disk: SimulatedFiles, files: dict[str, bytes]) -> None:
         self.disk = disk
@@ -32,7 +29,7 @@ class Checkpoints:
         self.index = 42
         self.is_prepared = True
         self.fails_after = 0
-        """Which operation of the disk fails after the next checkpoint is made; 0: none."""
+        """Which disk operation after the next checkpoint fails; 0 means none."""
 
     def position(self) -> Position:
         return Position(self.index, 3)
@@ -50,7 +47,7 @@ class Checkpoints:
 
 
 class Fetch(NamedTuple):
-    """A connection that a follower opened and nothing has moved on yet."""
+    """A connection that a follower has opened and that has not transferred anything yet."""
 
     leader: str
     download: Download
@@ -58,7 +55,7 @@ class Fetch(NamedTuple):
 
 
 class SnapshotNode:
-    """One node's transfer; it is its own `Connections` and runs jobs at once."""
+    """One node's SnapshotTransfer. Implements `Connections` and runs jobs synchronously."""
 
     def __init__(self, name: str, files: dict[str, bytes] | None = None) -> None:
         self.name = name
@@ -66,9 +63,9 @@ class SnapshotNode:
         self.lines: list[str] = []
         self.fetches: list[Fetch] = []
         self.sent_bytes = 0
-        """To all followers, over all connections."""
+        """Total over all followers and connections."""
         self.corrupt_at: int | None = None
-        """The byte of each second frame that arrives as another one."""
+        """Offset of the byte to corrupt in every second frame."""
         self.disk = SimulatedFiles(ROOT)
         for directory in ("outgoing", "incoming"):
             self.disk.make_directory(ROOT / directory)
@@ -100,21 +97,21 @@ class SnapshotNode:
         with contextlib.suppress(OSError):
             job()
 
-    # -- What a test does
+    # -- Called by tests
 
     def wait(self, seconds: float) -> None:
         self.now += seconds
         self.snapshots.tick()
 
     def offer(self, follower: SnapshotNode, least: int = 0) -> bool:
-        """One heartbeat: whether there was something to offer."""
+        """Simulate one heartbeat; return whether a snapshot was offered."""
         offer = self.snapshots.offer_for(follower.name, least)
         if offer is not None:
             follower.snapshots.offered(self.name, offer)
         return offer is not None
 
     def transfer(self, follower: SnapshotNode, frames_max: int | None = None) -> None:
-        """Runs the follower's connection to its end, or breaks it after so many frames."""
+        """Run the follower's download to completion, or disconnect after `frames_max` frames."""
         _, download, ended = follower.fetches.pop(0)
         error: Exception | None = None
         try:
@@ -140,6 +137,6 @@ class SnapshotNode:
     def _corrupted(self, frame: bytes) -> bytes:
         if self.corrupt_at is None:
             return frame
-        damaged = bytearray(frame)
-        damaged[self.corrupt_at] ^= 1
-        return bytes(damaged)
+        corrupted = bytearray(frame)
+        corrupted[self.corrupt_at] ^= 1
+        return bytes(corrupted)

@@ -1,4 +1,4 @@
-"""Notices when a machine or a node stood still: a leader may lose its lead by that alone."""
+"""Detects stalls of the machine or a node, which alone can cost a leader its leadership."""
 
 from __future__ import annotations
 
@@ -6,48 +6,46 @@ import os
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Self, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+from typing import Self, TypeVar
 
 T = TypeVar("T")
 
-LOOK_S = 0.05
-SILENCE_S = 0.5
-"""Half of what makes a follower campaign: all may have stood still for a little longer."""
+POLL_INTERVAL_S = 0.05
+STALL_S = 0.5
+"""Half the minimum election timeout, because the real stall may be longer than the measured one."""
 
 
 class StallDetector:
-    """`with` watches this process, the disk of a folder, and processes that never rest for long."""
+    """Context manager that monitors this process, a directory's disk and some busy processes."""
 
     def __init__(self, folder: Path, pids: Iterable[int] = ()) -> None:
         self._folder = folder
         self._pids = tuple(pids)
         self._longest_s = 0.0
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="standstill")
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="stall-detector")
 
     @property
     def stalled(self) -> bool:
-        """Whether a leader may have lost its lead by it."""
-        return self._longest_s > SILENCE_S
+        """Whether a stall was long enough to cause an election."""
+        return self._longest_s > STALL_S
 
     def _watch(self) -> None:
-        turns: dict[int, int] = {}
-        moved_s: dict[int, float] = {}
+        timeslices: dict[int, int] = {}
+        scheduled_at_s: dict[int, float] = {}
         with tempfile.TemporaryFile(dir=self._folder) as file:
-            is_over, before_s = False, time.monotonic()
-            while not is_over:
-                is_over = self._over.wait(LOOK_S)
+            is_stopped, before_s = False, time.monotonic()
+            while not is_stopped:
+                is_stopped = self._stopped.wait(POLL_INTERVAL_S)
                 os.pwrite(file.fileno(), b"x", 0)
                 os.fsync(file.fileno())
                 now_s = time.monotonic()
                 for pid in self._pids:
-                    if (count := _turns(pid)) != turns.get(pid):
-                        turns[pid], moved_s[pid] = count, now_s
-                longest_s = now_s - min([before_s, *moved_s.values()])
+                    if (count := _timeslices(pid)) != timeslices.get(pid):
+                        timeslices[pid], scheduled_at_s[pid] = count, now_s
+                longest_s = now_s - min([before_s, *scheduled_at_s.values()])
                 self._longest_s, before_s = max(self._longest_s, longest_s), now_s
 
     def __enter__(self) -> Self:
@@ -55,30 +53,30 @@ class StallDetector:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
 
-def measured(
-    folder: Path, measure: Callable[[], T], failure: type[Exception]
+def retry_after_stall(
+    folder: Path, action: Callable[[], T], failure: type[Exception]
 ) -> tuple[T, StallDetector]:
-    """What `measure` returns, and what stood still meanwhile.
+    """Return the result of `action` and the detector that monitored it.
 
-    Clients that measure do not look for another leader: where one of them fails because the machine
-    stood still, all is measured again.
+    Benchmark clients do not fail over to a new leader, so `action` is repeated if it raises
+    `failure` after a stall.
     """
     while True:
-        standstill = StallDetector(folder)
+        detector = StallDetector(folder)
         try:
-            with standstill:
-                return measure(), standstill
+            with detector:
+                return action(), detector
         except failure:
-            if not standstill.stalled:
+            if not detector.stalled:
                 raise
 
 
-def _turns(pid: int) -> int:
-    """How often the threads of a process have had a processor."""
+def _timeslices(pid: int) -> int:
+    """Return how often the threads of a process have been scheduled on a CPU."""
     count = 0
     for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"):
         try:

@@ -1,34 +1,33 @@
-"""Waiting on a condition with a deadline: the only way tests wait for something to happen."""
+"""Polls a condition with a deadline. Tests use this instead of sleeping."""
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 from statehouse.errors import UnavailableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 T = TypeVar("T")
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.002, 0.1
 
 TIMEOUT_S = 60.0
-"""Only a failure takes so long, and a busy machine may stand still for seconds."""
+"""Generous, because only failing tests wait this long and a busy machine can stall for seconds."""
 
 
 def eventually(
     condition: Callable[[], T], *, timeout_s: float = TIMEOUT_S, what: str = "the condition"
 ) -> T:
-    """Returns the first truthy value of `condition`; AssertionError when the deadline passes.
+    """Return the first truthy result of `condition`; raise AssertionError at the deadline.
 
-    An assertion that fails inside `condition` counts as "not yet", and so does a node that does not
-    answer or has no leader; any other exception is raised.
+    A failed assertion or an UnavailableError inside `condition` means "not yet". Any other
+    exception propagates.
     """
     began_s = time.monotonic()
     while True:
-        # Before the look: however long this process then stands still, the last one is late enough.
+        # Read the clock first, so that the last attempt starts after the deadline even if this
+        # process stalls.
         waited_s = time.monotonic() - began_s
         last: object
         try:
@@ -40,5 +39,5 @@ def eventually(
             last = not_yet
         if waited_s >= timeout_s:
             raise AssertionError(f"{what} did not hold within {timeout_s:g} s; last: {last!r}")
-        # What is quick is seen at once, and what is slow is not slowed by looking.
+        # Back off: fast conditions are seen quickly, and slow ones are not slowed by polling.
         time.sleep(min(max(waited_s / 10, PAUSE_MIN_S), PAUSE_MAX_S))

@@ -1,4 +1,4 @@
-"""Users may do what their roles say, on every node, from and until the moment that was promised."""
+"""Role-based access control is enforced on every node, and changes take effect when promised."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.helpers.agents import error_message
 from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
-from tests.life.returning import SERVED_S_MAX, come_back
+from tests.life.reconnect_storm import reconnect_all
 
 KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 
@@ -50,19 +50,19 @@ def secure(tmp_path_factory):
         yield cluster
 
 
-def refused(call, *arguments, **more):
-    """Why a call may not be made."""
-    with pytest.raises(StatehouseError) as failed:
-        call(*arguments, **more)
-    error = failed.value
+def denied(call, *arguments, **options):
+    """Return the user, verb and scope of the permission error that the call must raise."""
+    with pytest.raises(StatehouseError) as raised:
+        call(*arguments, **options)
+    error = raised.value
     if isinstance(error, TransactionError):
-        # Aborted; or in doubt, where an attempt before this answer had none.
+        # Aborted, or in doubt if an earlier attempt got no response.
         error = error.cause
     assert isinstance(error, NotPermittedError)
     return f"{error.user} {error.verb} {error.scope}"
 
 
-def test_an_erasure_names_and_erases_only_what_the_user_may(secure):
+def test_erasure_reports_and_erases_only_permitted_agents(secure):
     grants = Grant.on("gdpr/own*", "read", "erase"), Grant.on("gdpr/seen", "read")
     secure.create_user("eraser", *grants, Grant.on("gdpr/blind", "erase"))
     with secure.client() as admin, secure.client("eraser") as eraser:
@@ -77,30 +77,30 @@ def test_an_erasure_names_and_erases_only_what_the_user_may(secure):
         erased = eraser.erase("own", **options)
         assert [fork.agent for fork in erased.forks] == ["own-copy"]
         assert ([copy.agent for copy in erased.remaining], erased.incomplete) == (["seen"], True)
-        assert refused(eraser.erase, "hidden", **options, dry_run=True) == "eraser read gdpr/hidden"
+        assert denied(eraser.erase, "hidden", **options, dry_run=True) == "eraser read gdpr/hidden"
         assert eraser.erase("blind", **options).incomplete
         assert admin.get("blind", "phone", namespace="gdpr") is None
 
 
-def test_a_user_reads_and_writes_what_the_roles_say(secure):
+def test_roles_limit_reads_and_writes(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         clerk.put("bill-1", "total", 12)
         assert clerk.get("bill-1", "total") == 12
-        assert refused(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
-        assert refused(clerk.get, "bob", "secret") == "clerk read default/bob"
+        assert denied(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
+        assert denied(clerk.get, "bob", "secret") == "clerk read default/bob"
         tx = clerk.begin_transaction()
         for number in range(999):
             tx.write("bill-1", f"k{number}", number)
         tx.write("bob", "secret", 3)
-        refused(tx.commit)
+        denied(tx.commit)
         assert clerk.list_keys("bill-1") == ["total"]
         assert admin.get("bob", "secret") == 1
         assert [event.user for event in admin.replay("bill-1")] == ["clerk"]
         assert clerk.check_access("write", "bill-1", user="clerk").allowed
-        assert refused(clerk.check_access, "write", "bill-1", user="admin") == "clerk admin *"
+        assert denied(clerk.check_access, "write", "bill-1", user="admin") == "clerk admin *"
 
 
-def test_what_others_have_does_not_show(secure):
+def test_data_of_other_users_is_hidden(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         with admin.begin_transaction(reason="private") as tx:
             tx.write("bill-2", "from", tx.get("bob", "secret").value)
@@ -108,15 +108,15 @@ def test_what_others_have_does_not_show(secure):
         conditional = clerk.begin_transaction()
         conditional.write("bill-2", "k", 1)
         conditional.require("bob", "secret", version=7)
-        # Its failure would tell which version there is.
-        assert refused(conditional.commit) == "clerk read default/bob"
-        assert refused(clerk.fork, "bob", "bill-3", at=1) == "clerk read default/bob"
-        assert refused(clerk.merge, "bob", "bill-2") == "clerk read default/bob"
-        assert refused(clerk.remove_agent, "bill-2") == "clerk erase default/bill-2"
-        assert refused(lambda: list(clerk.replay())) == "clerk read default/*"
-        assert refused(clerk.set_retention, versions=1) == "clerk admin default/*"
-        assert refused(clerk.transfer_leadership) == "clerk operate *"
-        assert refused(clerk.set_user, "clerk", ["admin"]) == "clerk admin *"
+        # A conflict would reveal the current version.
+        assert denied(conditional.commit) == "clerk read default/bob"
+        assert denied(clerk.fork, "bob", "bill-3", at=1) == "clerk read default/bob"
+        assert denied(clerk.merge, "bob", "bill-2") == "clerk read default/bob"
+        assert denied(clerk.remove_agent, "bill-2") == "clerk erase default/bill-2"
+        assert denied(lambda: list(clerk.replay())) == "clerk read default/*"
+        assert denied(clerk.set_retention, versions=1) == "clerk admin default/*"
+        assert denied(clerk.transfer_leadership) == "clerk operate *"
+        assert denied(clerk.set_user, "clerk", ["admin"]) == "clerk admin *"
         assert set(admin.list_agents()) > set(clerk.list_agents()) >= {"bill-2"}
         assert all(agent.startswith("bill-") for agent in clerk.list_agents())
         admin.put("bob", "secret", 1, namespace="private")
@@ -128,81 +128,81 @@ def test_what_others_have_does_not_show(secure):
         assert "'hidden'" in explained
 
 
-def test_who_merges_takes_over_what_was_merged_before_and_nothing_else(secure):
+def test_merge_carries_over_only_existing_merge_labels(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         last = clerk.put("bill-6", "k", 1)
         for fork in ("hidden", "bill-7"):
             admin.fork("bill-6", fork)
         admin.put("hidden", "k", 2)
         admin.merge("hidden", "bill-7")
-        # Its history would be kept, whatever the rules of retention say.
+        # A forged merge label would pin the hidden agent's history despite retention rules.
         for extra in ({}, {"merge.source": "bill-6", "merge.source_ts": str(last)}):
             tx = clerk.begin_transaction(extra=extra)
             tx._mark("bill-6", LabelMark("merged/hidden", last))
-            assert refused(tx.commit) == "clerk read default/hidden"
+            assert denied(tx.commit) == "clerk read default/hidden"
         clerk.merge("bill-7", "bill-6")
         assert clerk.get("bill-6", "k") == 2
 
 
-def test_nobody_moves_the_cursor_of_another_reader(secure):
+def test_user_cannot_move_another_users_cursor(secure):
     secure.create_user("reader", Grant.on("default/bill-*", "read"))
     with secure.client("clerk") as clerk, secure.client("reader") as reader:
         last = clerk.put("bill-4", "k", 1)
         clerk.subscribe("clerks", "bill-4", start=0).ack(last)
         stolen = reader.subscribe("clerks", "bill-4")
-        assert refused(stolen.ack, reader.head().commit_ts) == "reader write default/*"
+        assert denied(stolen.ack, reader.head().commit_ts) == "reader write default/*"
         (cursor,) = reader.cursors()
         assert cursor.position == last
 
 
-def test_a_limited_user_deletes_its_own_cursors_only(secure):
+def test_restricted_user_can_delete_only_its_own_cursors(secure):
     secure.create_user("auditor", Grant.on("default/bill-*", "read"))
-    secure.create_user("stranger", Grant.on("elsewhere/*", "read"))
+    secure.create_user("outsider", Grant.on("elsewhere/*", "read"))
     with secure.client("clerk") as clerk, secure.client("auditor") as auditor:
         clerk.put("bill-8", "k", 1)
         clerk.subscribe("mailer", "bill-8")
-        assert refused(auditor.delete_cursor, "mailer") == "auditor write default/*"
-        with secure.client("stranger") as stranger:
+        assert denied(auditor.delete_cursor, "mailer") == "auditor write default/*"
+        with secure.client("outsider") as outsider:
             for name in ("mailer", "unknown"):
-                tx = stranger.begin_transaction()
+                tx = outsider.begin_transaction()
                 tx._mark("", CursorMark(name, 0, deleted=True))
-                assert refused(tx.commit) == "stranger read default/*"
+                assert denied(tx.commit) == "outsider read default/*"
         clerk.delete_cursor("mailer")
         assert "mailer" not in [cursor.name for cursor in clerk.cursors()]
 
 
-def test_nobody_names_the_place_where_rules_are_kept(secure):
+def test_reserved_access_namespace_cannot_be_addressed(secure):
     with secure.client() as admin:
         for names in (("a", "k", "\0access"), ("\0access", "k"), ("a", "\0access")):
             with pytest.raises(InvalidRequestError):
                 admin.put(*names[:2], 1, *names[2:])
-    place = {"namespace": "\0access", "agent_id": "\0access", "key": "user/admin"}
+    location = {"namespace": "\0access", "agent_id": "\0access", "key": "user/admin"}
     bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
     for name in ("Get", "ListKeys", "Replay"):
-        fields = {field: place[field] for field in ("namespace", "agent_id")}
-        fields |= {"key": place["key"]} if name == "Get" else {}
+        fields = {field: location[field] for field in ("namespace", "agent_id")}
+        fields |= {"key": location["key"]} if name == "Get" else {}
         for node in secure.nodes:
             error = secure.call(node, STATE_SERVICE, name, bearer, **fields)
             assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-def waits_s(client, count):
-    """How long each of so many commits took."""
-    waits_s = []
+def commit_latencies_s(client, count):
+    """Return the latency of each of `count` commits."""
+    latencies_s = []
     for number in range(count):
         began_s = time.monotonic()
         client.put("bill-9", "k", number)
-        waits_s.append(time.monotonic() - began_s)
-    return waits_s
+        latencies_s.append(time.monotonic() - began_s)
+    return latencies_s
 
 
-def test_a_user_with_a_quota_waits_and_others_do_not(secure):
+def test_quota_throttles_only_its_user(secure):
     with secure.client() as admin:
         admin.set_role("slow", quota=Quota(commits_per_s=2, followers=1))
         secure.create_user("hasty", roles=["writer", "slow"])
         with secure.client("hasty") as hasty, secure.client("hasty", timeout=0.4) as impatient:
-            # Two at once, and one that overdraws.
-            assert sum(waits_s(hasty, 5)) > 0.9
+            # The burst allows two commits, and a third overdraws the budget.
+            assert sum(commit_latencies_s(hasty, 5)) > 0.9
 
             def overload():
                 try:
@@ -215,7 +215,7 @@ def test_a_user_with_a_quota_waits_and_others_do_not(secure):
             assert (error.quota, error.maximum) == ("commits_per_s", 2)
             assert 0 < error.retry_after_s <= 0.6
 
-            def refused_follower():
+            def rejected_watcher():
                 with closing(hasty.replay("bill-9", follow=True)) as followed:
                     next(followed)
                     try:
@@ -223,21 +223,21 @@ def test_a_user_with_a_quota_waits_and_others_do_not(secure):
                     except OverloadedError as error:
                         return str(error)
 
-            assert "end another one first" in eventually(refused_follower)
-        # With such a quota each of these would wait for half a second.
-        assert min(waits_s(admin, 9)[4:]) < 0.3
+            assert "end another one first" in eventually(rejected_watcher)
+        # If the quota applied to the admin, each of these would wait half a second.
+        assert min(commit_latencies_s(admin, 9)[4:]) < 0.3
         assert admin.access().roles[-1].quota == Quota(commits_per_s=2, followers=1)
 
 
-def test_who_makes_a_user_at_the_same_time_ends_no_token_of_it(secure, monkeypatch):
+def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
     with secure.client() as admin, secure.client() as other:
         begin = other._transaction
 
-        def begin_late(*about):
+        def begin_late(*fields):
             monkeypatch.undo()
             admin.set_user("twin", ["reader"])
             admin.new_token("twin")
-            return begin(*about)
+            return begin(*fields)
 
         monkeypatch.setattr(other, "_transaction", begin_late)
         other.set_user("twin", ["writer"])
@@ -248,12 +248,12 @@ def test_who_makes_a_user_at_the_same_time_ends_no_token_of_it(secure, monkeypat
         other.set_user("twin", ["reader"])
 
 
-def test_an_unknown_client_learns_nothing_but_that(secure):
-    ended = datetime.now(UTC) - timedelta(seconds=1)
+def test_all_authentication_failures_look_the_same(secure):
+    expired_at = datetime.now(UTC) - timedelta(seconds=1)
     with secure.client() as admin:
         admin.set_user("late", ["reader"])
-        late = admin.new_token("late", ended)
-    answers = {
+        late = admin.new_token("late", expired_at)
+    errors = {
         (error.code(), error.details())
         for headers in (
             (),
@@ -265,59 +265,59 @@ def test_an_unknown_client_learns_nothing_but_that(secure):
         for node in secure.nodes
         for error in [secure.call(node, STATE_SERVICE, "Get", *headers, **KEY)]
     }
-    ((code, text),) = answers
+    ((code, text),) = errors
     assert code is grpc.StatusCode.UNAUTHENTICATED
     assert "this token does not count" in text
 
 
 @pytest.mark.parametrize("name", ["Commit", "Scan"])
-def test_nobody_waits_for_the_request_of_a_stranger(secure, name):
+def test_nobody_waits_for_the_request_of_a_outsider(secure, name):
     never = threading.Event()
-    authority = grpc.ssl_channel_credentials(secure.credentials()["ca"].encode())
-    with grpc.secure_channel(secure.nodes[0].client_address, authority) as channel:
+    credentials = grpc.ssl_channel_credentials(secure.credentials()["ca"].encode())
+    with grpc.secure_channel(secure.nodes[0].client_address, credentials) as channel:
         start = channel.stream_stream(methods(STATE_SERVICE)[name].path)
 
         def code():
             return start(iter(never.wait, True), timeout=20).code()
 
-        # A node that lags behind cannot tell yet.
+        # A lagging node cannot tell yet that the credentials are invalid.
         eventually(lambda: code() is grpc.StatusCode.UNAUTHENTICATED)
         never.set()
 
 
-def test_a_v1_client_may_do_no_more_on_any_node(secure):
+def test_permissions_apply_to_v1_clients_on_every_node(secure):
     clerk = ("authorization", f"Bearer {secure.credentials('clerk')['token']}")
     for node in secure.nodes:
-        about = {"namespace": "default", "agent_id": "bill-5", "key": "k"}
+        fields = {"namespace": "default", "agent_id": "bill-5", "key": "k"}
         for agent, code in (("bill-5", None), ("bob", grpc.StatusCode.PERMISSION_DENIED)):
-            about["agent_id"] = agent
+            fields["agent_id"] = agent
             txn_id = secure.call(node, V1_SERVICE, "BeginTransaction", clerk).txn_id
-            secure.call(node, V1_SERVICE, "Write", clerk, txn_id=txn_id, value={"n": 1}, **about)
-            for answer in (
+            secure.call(node, V1_SERVICE, "Write", clerk, txn_id=txn_id, value={"n": 1}, **fields)
+            for response in (
                 secure.call(node, V1_SERVICE, "Commit", clerk, txn_id=txn_id),
-                secure.call(node, V1_SERVICE, "GetState", clerk, **about),
+                secure.call(node, V1_SERVICE, "GetState", clerk, **fields),
             ):
-                assert code is (answer.code() if isinstance(answer, grpc.RpcError) else None)
+                assert code is (response.code() if isinstance(response, grpc.RpcError) else None)
     with secure.client() as admin:
         assert {event.user for event in admin.replay("bill-5")} == {"clerk"}
 
 
-def test_secrets_are_nowhere_but_with_their_users(secure):
+def test_tokens_never_appear_in_node_files_or_logs(secure):
     with secure.client("clerk") as clerk:
-        assert refused(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
+        assert denied(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
     secrets = [secure.credentials(user)["token"].encode() for user in ("admin", "clerk")]
     for node in secure.nodes:
         written = [file for file in node.folder.rglob("*") if file.is_file()]
         assert node.log in written
         for file in written:
-            # The node goes on meanwhile, and removes files.
+            # The running node may delete files concurrently.
             with suppress(FileNotFoundError):
                 assert not any(secret in file.read_bytes() for secret in secrets)
     logged = "".join(node.log.read_text() for node in secure.nodes)
     assert "Denied a call user=clerk verb=write scope=default/bob" in logged
 
 
-def test_the_command_line_hands_out_and_takes_back(secure, tmp_path, monkeypatch, capsys):
+def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
     monkeypatch.setenv("STATEHOUSE_URL", ",".join(node.client_address for node in secure.nodes))
@@ -335,8 +335,8 @@ def test_the_command_line_hands_out_and_takes_back(secure, tmp_path, monkeypatch
     statehousectl("access", "token", "new", "carl", "--expires", "1h")
     assert (tmp_path / "carl.toml").stat().st_mode & 0o777 == 0o600
     assert "already" in statehousectl("access", "token", "new", "carl", code=1).err
-    found = json.loads(statehousectl("access", "show", "-o", "json").out)
-    (token,) = next(user["tokens"] for user in found["users"] if user["name"] == "carl")
+    listing = json.loads(statehousectl("access", "show", "-o", "json").out)
+    (token,) = next(user["tokens"] for user in listing["users"] if user["name"] == "carl")
     monkeypatch.delenv("STATEHOUSE_URL")
     with secure.client() as admin, Statehouse(credentials="carl.toml") as carl:
         secure.wait_for(admin, admin.head().commit_ts)
@@ -346,59 +346,59 @@ def test_the_command_line_hands_out_and_takes_back(secure, tmp_path, monkeypatch
             carl.get("bob", "secret")
 
 
-def test_a_token_is_replaced_without_a_gap(secure, monkeypatch):
-    # However busy the client is with the old one.
+def test_token_rotation_causes_no_downtime(secure, monkeypatch):
+    # Rotation must work even if the client never reconnects.
     monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
     old = secure.create_user("deputy", Grant.on("default/deputy", "read", "write"))
     with secure.client() as admin, secure.client("deputy") as deputy:
         first = deputy.put("deputy", "k", 1)
-        news = deputy.watch("deputy", after=first - 1)
-        assert next(news).commit_ts == first
+        events = deputy.watch("deputy", after=first - 1)
+        assert next(events).commit_ts == first
         renewed = admin.credentials_with(admin.new_token("deputy"))
         (secure.folder / "secure/deputy.toml").write_text(renewed)
         secure.wait_for(admin, admin.revoke_token(old.split("_")[1]))
         second = deputy.put("deputy", "k", 2)
-        assert next(news).commit_ts == second
+        assert next(events).commit_ts == second
         assert deputy.list_keys("deputy") == ["k"]
 
 
-def test_a_revoked_token_ends_on_open_streams_and_at_every_later_leader(secure):
+def test_revoked_token_is_rejected_on_open_streams_and_by_later_leaders(secure):
     token = secure.create_user("guest", Grant.on("default/guest", "read", "write"))
     with secure.client() as admin, secure.client("guest") as guest:
         guest.put("guest", "k", 1)
-        news = guest.watch("guest")
+        events = guest.watch("guest")
         assert guest.get("guest", "k") == 1
         revoked_at = admin.revoke_token(token.split("_")[1])
         secure.wait_for(admin, revoked_at)
         for _ in range(2):
             with pytest.raises(NotAuthenticatedError):
                 guest.get("guest", "k")
-            with pytest.raises(TransactionError) as refused_write:
+            with pytest.raises(TransactionError) as raised:
                 guest.put("guest", "k", 2)
-            assert isinstance(refused_write.value.cause, NotAuthenticatedError)
+            assert isinstance(raised.value.cause, NotAuthenticatedError)
             with pytest.raises(NotAuthenticatedError):
                 guest.get_state("guest", "k", stale=True)
             members.transfer_leadership(admin)
         with pytest.raises(NotAuthenticatedError):
-            next(iter(news))
+            next(iter(events))
         assert admin.get("guest", "k") == 1
 
 
-def test_clients_that_come_back_at_once_after_an_election_are_served(secure):
+def test_clients_reconnecting_simultaneously_after_an_election_are_served(secure):
     with secure.client() as admin:
         members.transfer_leadership(admin)
-    assert come_back(secure, 100) < SERVED_S_MAX
+    reconnect_all(secure, 100)
 
 
-def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, monkeypatch):
+def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
     node, *others = secure.nodes
     bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
 
     def code():
-        about = {"consistency": common_pb2.CONSISTENCY_STALE, **KEY}
-        answer = secure.call(node, STATE_SERVICE, "Get", bearer, **about)
-        return answer.code() if isinstance(answer, grpc.RpcError) else None
+        fields = {"consistency": common_pb2.CONSISTENCY_STALE, **KEY}
+        response = secure.call(node, STATE_SERVICE, "Get", bearer, **fields)
+        return response.code() if isinstance(response, grpc.RpcError) else None
 
     url, credentials = node.client_address, secure.folder / "secure/admin.toml"
     with (
@@ -410,14 +410,14 @@ def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, mon
             other.signal(signal.SIGSTOP)
         try:
             eventually(lambda: code() is grpc.StatusCode.UNAVAILABLE)
-            # It may be new.
+            # The token may be newer than this node's state.
             unknown = secure.call_once(
                 node, STATE_SERVICE, "Get", ("authorization", "Bearer new"), **KEY
             )
             assert unknown.code() is grpc.StatusCode.UNAVAILABLE
             stale = partial(error_message, impatient.get_state, "bob", "secret", stale=True)
             eventually(lambda: "has heard no leader for" in stale())
-            # Whoever has to save the cluster gets what there is.
+            # An operator recovering the cluster can still get the status and a stale backup.
             assert eventually(lambda: admin.cluster_status(url)).name == node.name
             saved = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]
             assert run(["--url", url, "--timeout", "0.5", *saved]) == 1
@@ -429,13 +429,13 @@ def test_a_node_that_hears_no_leader_soon_ends_stale_reads(secure, tmp_path, mon
         eventually(lambda: code() is None)
 
 
-def test_an_old_backup_brings_revoked_tokens_back_and_says_since_when(
+def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     secure, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as leaver:
-        since = next(one for one in admin.access().users if one.name == "leaver").committed_at
+        since = next(item for item in admin.access().users if item.name == "leaver").committed_at
         nodes = ",".join(node.client_address for node in secure.nodes)
         assert run(["--url", nodes, "backup", str(tmp_path / "old")]) == 0
         admin.revoke_token(token_id)
@@ -452,28 +452,28 @@ def test_an_old_backup_brings_revoked_tokens_back_and_says_since_when(
         assert row.endswith(format_ts(since))
 
 
-def test_a_member_just_added_knows_all_tokens(secure):
+def test_new_member_knows_all_tokens(secure):
     old = secure.create_user("agent", Grant.on("default/agent", "read", "write"))
     with secure.client() as admin:
         admin.put("agent", "k", 1)
         admin.revoke_token(old.split("_")[1])
     secure.create_user("agent", roles=["reader"])
     node = secure.join()
-    about = {"namespace": "default", "agent_id": "agent", "key": "k"}
+    fields = {"namespace": "default", "agent_id": "agent", "key": "k"}
     stale = common_pb2.CONSISTENCY_STALE
     for token, code in ((secure.credentials("agent")["token"], None), (old, "UNAUTHENTICATED")):
         bearer = ("authorization", f"Bearer {token}")
 
-        def found(bearer=bearer):
-            answer = secure.call(node, STATE_SERVICE, "Get", bearer, consistency=stale, **about)
-            name = answer.code().name if isinstance(answer, grpc.RpcError) else None
-            assert name != "UNAVAILABLE", "it hears no leader now"
+        def status_name(bearer=bearer):
+            response = secure.call(node, STATE_SERVICE, "Get", bearer, consistency=stale, **fields)
+            name = response.code().name if isinstance(response, grpc.RpcError) else None
+            assert name != "UNAVAILABLE", "the node has no leader yet"
             return [name]
 
-        assert eventually(found) == [code]
+        assert eventually(status_name) == [code]
 
 
-def test_the_console_of_a_user_shows_what_the_user_may_see(secure):
+def test_console_shows_only_what_the_user_may_read(secure):
     with secure.client() as admin:
         ours = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
         admin.put("bob", "secret", 2, run_id="monday", reason="hushed up")
@@ -485,8 +485,8 @@ def test_the_console_of_a_user_shows_what_the_user_may_see(secure):
         for path in ("/", "/agent?id=bill-9", "/run?run=monday"):
             assert "hushed" not in browser.get_when("summed up", path)
         assert "moonlight" not in browser.get_when("monday", "/runs")
-        found = [browser.get(f"/find?q={one}").headers["location"] for one in (ours, theirs)]
-        assert found == [f"/agent?id=bill-9&at={ours}", f"/?prefix={theirs}"]
+        locations = [browser.get(f"/find?q={item}").headers["location"] for item in (ours, theirs)]
+        assert locations == [f"/agent?id=bill-9&at={ours}", f"/?prefix={theirs}"]
         board = browser.get_when("summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total")
         assert "may not read default/bob" in board
         denied = browser.get("/agent?id=bob")

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import TypeVar
+
+from statehouse.testing import LocalCluster
 
 from statehouse import (
     AsyncStatehouse,
@@ -15,14 +18,8 @@ from statehouse import (
     TooLargeError,
     TransactionError,
 )
+from tests.conftest import StartCluster
 from tests.helpers.workload import AGENT, WriterOutcomes, check_history
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 TASKS = 64
 
@@ -197,7 +194,7 @@ class Writers:
             except OutcomeUnknownError:
                 notes.unknown.add(value)
             except StatehouseError:
-                notes.refused.add(value)
+                notes.rejected.add(value)
 
     async def _commit(self, tx) -> int:
         committing = asyncio.create_task(tx.commit())
@@ -224,7 +221,7 @@ def test_the_leaders_death_loses_and_doubles_nothing(fresh_cluster: StartCluster
                 cluster.kill(leader)
                 cluster.spawn(leader)
         await writers.stop()
-        refused = {value for notes in writers.outcomes.values() for value in notes.refused}
+        refused = {value for notes in writers.outcomes.values() for value in notes.rejected}
         assert refused == set()
         check(cluster, writers)
 

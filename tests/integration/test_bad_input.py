@@ -58,13 +58,13 @@ def client(cluster):
 @pytest.fixture
 def unharmed(cluster):
     """After the test: no process died, nobody lost the lead, and the cluster takes writes."""
-    with StallDetector(cluster.folder, [node.pid() for node in cluster.nodes]) as standstill:
+    with StallDetector(cluster.folder, [node.pid() for node in cluster.nodes]) as detector:
         pids, lead = eventually(lambda: _facts(cluster), what="all serve one leader")
         yield
         pids_after, lead_after = eventually(lambda: _facts(cluster), what="all serve one leader")
         eventually(cluster.takes_writes, what="writes are taken")
     assert pids_after == pids
-    assert lead_after == lead or standstill.stalled
+    assert lead_after == lead or detector.stalled
 
 
 def _facts(cluster):

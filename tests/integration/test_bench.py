@@ -1,4 +1,4 @@
-"""scripts/bench.py on a real cluster, with counts that say nothing but that it works."""
+"""Smoke test of scripts/bench.py on a real cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from scripts.bench.results import Results
-from scripts.bench.work import QUICK
+from scripts.bench.workloads import QUICK
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "scripts" / "bench.py"
@@ -19,37 +19,37 @@ def _run(*arguments):
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
 
 
-def test_a_short_run_measures_everything_and_leaves_nothing_behind(tmp_path):
-    file, folder = tmp_path / "figures.json", tmp_path / "data"
-    folder.mkdir()
-    ran = _run(
+def test_short_run_measures_everything_and_cleans_up(tmp_path):
+    file, directory = tmp_path / "results.json", tmp_path / "data"
+    directory.mkdir()
+    result = _run(
         *("--quick", "--only", "statehouse", "--rounds", 1, "--measure-s", 0.1, "--events", 200),
-        *("--failovers", 0, "--json", file, "--folder", folder),
+        *("--failovers", 0, "--json", file, "--directory", directory),
     )
-    assert ran.returncode == 0, ran.stderr
+    assert result.returncode == 0, result.stderr
     results = Results.from_json(file.read_text())
-    assert [sample.work for sample in results.samples["statehouse"]] == list(QUICK)
+    assert [sample.workload for sample in results.samples["statehouse"]] == list(QUICK)
     assert all(sample.count > 0 for sample in results.samples["statehouse"])
     assert results.systems["statehouse"].version
-    assert "commit, 256 callers" in ran.stdout
-    assert list(folder.iterdir()) == []
-    assert not [pid for pid in _processes() if str(folder) in pid]
+    assert "commit, 256 callers" in result.stdout
+    assert list(directory.iterdir()) == []
+    assert not [pid for pid in _processes() if str(directory) in pid]
 
 
-def test_known_results_are_shown_again_without_measuring(tmp_path):
-    file = tmp_path / "figures.json"
-    results = Results({"processors": "2 x known"}, {}, left_out={"etcd": "not here"})
+def test_saved_results_are_shown_without_measuring(tmp_path):
+    file = tmp_path / "results.json"
+    results = Results({"CPUs": "2 x known"}, {}, left_out={"etcd": "not here"})
     file.write_text(results.to_json())
-    ran = _run("--from", file)
-    assert ran.returncode == 0, ran.stderr
-    assert "2 x known" in ran.stdout
-    assert "left out: not here" in ran.stdout
+    result = _run("--from", file)
+    assert result.returncode == 0, result.stderr
+    assert "2 x known" in result.stdout
+    assert "skipped: not here" in result.stdout
 
 
 def _processes():
-    for folder in Path("/proc").glob("[0-9]*"):
-        if folder.name != str(os.getpid()):
+    for directory in Path("/proc").glob("[0-9]*"):
+        if directory.name != str(os.getpid()):
             try:
-                yield (folder / "cmdline").read_bytes().decode(errors="replace")
+                yield (directory / "cmdline").read_bytes().decode(errors="replace")
             except (FileNotFoundError, ProcessLookupError):
                 continue

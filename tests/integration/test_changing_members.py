@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
+from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.conftest import StartCluster
 from tests.helpers import members
 from tests.helpers.agents import error_message
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
-
-if TYPE_CHECKING:
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 
 def status_of(cluster: LocalCluster, number: int) -> object:
@@ -83,4 +78,4 @@ def test_leadership_is_handed_over_while_clients_write(fresh_cluster: StartClust
         finally:
             writers.stop()
         check_history(client, writers.outcomes)
-        assert [notes.refused for notes in writers.outcomes.values()] == [set()] * 4
+        assert [notes.rejected for notes in writers.outcomes.values()] == [set()] * 4

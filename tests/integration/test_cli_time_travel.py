@@ -6,7 +6,7 @@ import io
 import json
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from statehouse.cli import history_file
@@ -17,9 +17,6 @@ from statehouse_server.storage.database import Database
 from statehouse import Statehouse
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

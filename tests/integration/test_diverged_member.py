@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import msgspec
 import pytest
+from statehouse.testing import LocalCluster
 from statehouse_server.core import codec
 from statehouse_server.core.codec import HASH_BYTES
 from statehouse_server.core.keys import META_STATE, Table, u64
@@ -13,14 +14,8 @@ from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.directory import StoreDirectory
 
 from statehouse import Statehouse
+from tests.conftest import StartCluster
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 WAIT_S = 60
 COMMITS = 20

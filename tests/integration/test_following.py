@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import itertools
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
+from statehouse.testing import LocalCluster
 
 from statehouse import (
     ConflictError,
@@ -16,16 +17,10 @@ from statehouse import (
     Progress,
     Statehouse,
 )
+from tests.conftest import StartCluster
 from tests.helpers.agents import put
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 CLIENTS = pytest.mark.parametrize(
     "connect", [Statehouse, BlockingAdapter], ids=["threads", "asyncio"]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
+from statehouse.testing import LocalCluster
 
 from statehouse import (
     ABSENT,
@@ -16,11 +17,6 @@ from statehouse import (
 )
 from tests.helpers.agents import put, values_of
 from tests.helpers.blocking_adapter import BlockingAdapter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.testing import LocalCluster
 
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])

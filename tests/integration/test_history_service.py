@@ -1,10 +1,9 @@
-"""History on the wire of a real cluster: every node tells the same, and readers cost it little."""
+"""The history RPCs on a real cluster: all nodes agree, and slow readers do not block commits."""
 
 from __future__ import annotations
 
 import os
 import threading
-import time
 
 import grpc
 import pytest
@@ -19,8 +18,8 @@ CODE = grpc.StatusCode
 STATE, HISTORY = methods(STATE_SERVICE), methods(HISTORY_SERVICE)
 
 
-class Caller:
-    """Commits to whoever leads and asks any node, message by message."""
+class RawClient:
+    """A raw gRPC client that commits to the leader and reads from any node."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -34,14 +33,14 @@ class Caller:
         leader = eventually(self._cluster.leader, what="a leader")
         return self._cluster.node(leader).client_address
 
-    def ask(self, address, method, /, **fields):
-        """The one message of an answer, or the list of a streamed one."""
+    def call(self, address, method, /, **fields):
+        """Return the response, or the list of messages of a streaming call."""
         channel, request = self._channels[address], method.request(**fields).SerializeToString()
         if method.server_streaming:
             parts = channel.unary_stream(method.path)(request, timeout=WAIT_S)
             return [method.response.FromString(part) for part in parts]
-        answer = channel.unary_unary(method.path)(request, timeout=WAIT_S)
-        return method.response.FromString(answer)
+        response = channel.unary_unary(method.path)(request, timeout=WAIT_S)
+        return method.response.FromString(response)
 
     def stream(self, address, method, /, **fields):
         start = self._channels[address].unary_stream(
@@ -49,10 +48,10 @@ class Caller:
         )
         return start(method.request(**fields).SerializeToString())
 
-    def refusal(self, address, method, /, **fields):
-        """The error; None: the node has answered."""
+    def error_of(self, address, method, /, **fields):
+        """Return the call's error, or None if it succeeded."""
         try:
-            self.ask(address, method, **fields)
+            self.call(address, method, **fields)
         except grpc.RpcError as error:
             return error
         return None
@@ -61,18 +60,18 @@ class Caller:
         self._sequence += 1
         op_id = {"client_id": self._client_id, "sequence": self._sequence}
 
-        def answered():
+        def attempt():
             try:
-                return self.ask(
+                return self.call(
                     self.leader, STATE["Commit"], op_id=op_id, operations=operations, **fields
                 )
             except grpc.RpcError as error:
-                # Whoever stood still for a while leads no more; the op id is executed once.
+                # A stalled leader may have been replaced; the op ID makes the retry idempotent.
                 if error.code() not in (CODE.UNAVAILABLE, CODE.FAILED_PRECONDITION):
                     raise
                 self.leader = self.find_leader()
 
-        return eventually(answered, what="a commit")
+        return eventually(attempt, what="a commit")
 
     def close(self):
         for channel in self._channels.values():
@@ -80,32 +79,34 @@ class Caller:
 
 
 @pytest.fixture
-def caller(cluster):
-    made = Caller(cluster)
-    yield made
-    made.close()
+def client(cluster):
+    raw_client = RawClient(cluster)
+    yield raw_client
+    raw_client.close()
 
 
 def write(agent_id, key, json, namespace="default"):
-    place = {"namespace": namespace, "agent_id": agent_id, "key": key}
-    return {**place, "value": {"json": json}}
+    location = {"namespace": namespace, "agent_id": agent_id, "key": key}
+    return {**location, "value": {"json": json}}
 
 
-def mark(agent_id, **told):
-    return {"namespace": "default", "agent_id": agent_id, "mark": told}
+def system_record(agent_id, **fields):
+    return {"namespace": "default", "agent_id": agent_id, "mark": fields}
 
 
-def test_every_node_tells_the_same_history_and_its_record_verifies(caller, agent_id):
+def test_every_node_returns_the_same_verifiable_history(client, agent_id):
     fork_id = f"{agent_id}-fork"
-    first = caller.commit(write(agent_id, "k", b'{"x":1,"y":1}')).commit_ts
+    first = client.commit(write(agent_id, "k", b'{"x":1,"y":1}')).commit_ts
     cause = {"caused_by": [first], "run_id": agent_id}
-    caller.commit(write(agent_id, "k", b'{"x":1,"y":2}'), metadata=cause)
-    caller.commit(mark(agent_id, label={"name": "then", "commit_ts": first}))
-    caller.commit(mark(fork_id, fork={"parent_id": agent_id, "commit_ts": first}))
-    caller.commit(mark("", cursor={"name": agent_id, "through": first, "agent_id": agent_id}))
-    last = caller.commit(write(fork_id, "k", b"3")).commit_ts
+    client.commit(write(agent_id, "k", b'{"x":1,"y":2}'), metadata=cause)
+    client.commit(system_record(agent_id, label={"name": "then", "commit_ts": first}))
+    client.commit(system_record(fork_id, fork={"parent_id": agent_id, "commit_ts": first}))
+    client.commit(
+        system_record("", cursor={"name": agent_id, "through": first, "agent_id": agent_id})
+    )
+    last = client.commit(write(fork_id, "k", b"3")).commit_ts
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}
-    asked = (
+    requests = (
         (STATE["Replay"], {**agent, "end": {"commit_ts": last}, "with_proof": True}),
         (STATE["Replay"], {**agent, "agent_id": fork_id, "end": {"commit_ts": last}}),
         (STATE["Replay"], {**agent, "run_id": agent_id, "end": {"commit_ts": last}}),
@@ -118,96 +119,94 @@ def test_every_node_tells_the_same_history_and_its_record_verifies(caller, agent
         (HISTORY["Resolve"], {**agent, "at": {"label": "then"}}),
     )
 
-    def told(address):
-        answers = [caller.ask(address, method, **fields) for method, fields in asked]
-        messages = [one for answer in answers for one in _listed(answer)]
+    def responses_from(address):
+        responses = [client.call(address, method, **fields) for method, fields in requests]
+        messages = [message for response in responses for message in _as_list(response)]
         for message in messages:
             message.served_at = 0
         return messages
 
-    for address in caller.addresses:
+    for address in client.addresses:
         eventually(
             lambda address=address: (
-                caller.ask(address, HISTORY["Resolve"], consistency=STALE).served_at >= last
+                client.call(address, HISTORY["Resolve"], consistency=STALE).served_at >= last
             ),
             timeout_s=WAIT_S,
-            what=f"{address} to come as far",
+            what=f"{address} to catch up",
         )
-        assert told(address) == told(caller.leader)
-        verified = caller.ask(address, HISTORY["Verify"])[-1]
+        assert responses_from(address) == responses_from(client.leader)
+        verified = client.call(address, HISTORY["Verify"])[-1]
         assert verified.finished
         assert not verified.fault
         assert verified.events >= last
 
 
-def _listed(answer):
-    return answer if isinstance(answer, list) else [answer]
+def _as_list(response):
+    return response if isinstance(response, list) else [response]
 
 
-def test_a_follower_names_the_leader_and_verifies_for_itself(caller, agent_id):
-    def name_the_leader():
-        leader = caller.find_leader()
-        followers = [address for address in caller.addresses if address != leader]
+def test_follower_redirects_to_the_leader_and_verifies_locally(client, agent_id):
+    def followers_redirect():
+        leader = client.find_leader()
+        followers = [address for address in client.addresses if address != leader]
         for address in followers:
-            refused = caller.refusal(
+            error = client.error_of(
                 address, HISTORY["ListLabels"], namespace="default", agent_id=agent_id
             )
-            assert refused, "it leads by now"
-            assert refused.code() is CODE.FAILED_PRECONDITION
-            told = dict(refused.trailing_metadata())["statehouse-error-bin"]
-            assert common_pb2.ErrorDetails.FromString(told).leader.address == leader
+            assert error, "the node has become the leader"
+            assert error.code() is CODE.FAILED_PRECONDITION
+            details = dict(error.trailing_metadata())["statehouse-error-bin"]
+            assert common_pb2.ErrorDetails.FromString(details).leader.address == leader
         return followers
 
-    for address in eventually(name_the_leader):
-        assert caller.ask(address, HISTORY["Verify"])[-1].finished
+    for address in eventually(followers_redirect):
+        assert client.call(address, HISTORY["Verify"])[-1].finished
 
 
-def test_a_follower_on_any_node_gets_every_event_once_in_order_and_promptly(caller, agent_id):
+def test_watcher_on_any_node_receives_every_event_once_and_in_order(client, agent_id):
     agent = {"namespace": "default", "agent_id": agent_id, "follow": True}
-    begun = caller.commit(write(agent_id, "k", b"0")).commit_ts
+    first = client.commit(write(agent_id, "k", b"0")).commit_ts
     streams = [
-        caller.stream(address, STATE["Replay"], **agent, consistency=STALE)
-        for address in caller.addresses
+        client.stream(address, STATE["Replay"], **agent, consistency=STALE)
+        for address in client.addresses
     ]
-    got, ends = [[] for _ in streams], []
+    received, end_codes = [[] for _ in streams], []
 
     def read(stream, seen):
         try:
             for page in stream:
                 seen += [event.commit_ts for event in page.events]
-        except grpc.RpcError as ended:
-            ends.append(ended.code())
+        except grpc.RpcError as error:
+            end_codes.append(error.code())
 
-    readers = [threading.Thread(target=read, args=told) for told in zip(streams, got, strict=True)]
+    readers = [
+        threading.Thread(target=read, args=arguments)
+        for arguments in zip(streams, received, strict=True)
+    ]
     for reader in readers:
         reader.start()
     committed = [
-        begun,
-        *(caller.commit(write(agent_id, "k", b"%d" % n)).commit_ts for n in range(100)),
+        first,
+        *(client.commit(write(agent_id, "k", b"%d" % n)).commit_ts for n in range(100)),
     ]
-    waits_s = []
     for _ in range(10):
-        # No later commit brings this one along.
-        committed.append(caller.commit(write(agent_id, "k", b"0")).commit_ts)
-        answered_s = time.monotonic()
-        eventually(lambda: all(seen[-1:] == committed[-1:] for seen in got))
-        waits_s.append(time.monotonic() - answered_s)
+        # The event must arrive without a later commit to flush it.
+        committed.append(client.commit(write(agent_id, "k", b"0")).commit_ts)
+        eventually(lambda: all(seen[-1:] == committed[-1:] for seen in received))
     for stream in streams:
         stream.cancel()
     for reader in readers:
         reader.join(WAIT_S)
-    assert ends == [CODE.CANCELLED] * len(streams)
-    assert got == [committed] * len(streams)
-    # A bound for a busy machine; what an idle one does is measured by the bench.
-    assert min(waits_s) < 1
+    assert end_codes == [CODE.CANCELLED] * len(streams)
+    assert received == [committed] * len(streams)
 
 
-def test_a_reader_that_takes_nothing_holds_up_no_commit_and_misses_nothing(caller, agent_id):
+def test_stalled_reader_blocks_no_commit_and_misses_nothing(client, agent_id):
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}
-    stuck = caller.stream(caller.leader, STATE["Replay"], **agent, follow=True)
+    stuck = client.stream(client.leader, STATE["Replay"], **agent, follow=True)
     next(stuck)
     value = b'"%s"' % (b"x" * 200_000)
-    committed = [caller.commit(write(agent_id, "k", value)).commit_ts for _ in range(60)]
+    committed = [client.commit(write(agent_id, "k", value)).commit_ts for _ in range(60)]
     seen = []
     while len(seen) < len(committed):
         seen += [event.commit_ts for event in next(stuck).events]

@@ -1,15 +1,11 @@
-"""G4: versions and commit_ts go on across restarts of one, two and all nodes."""
+"""G4: versions and commit_ts continue across restarts of one, two and all nodes."""
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 import pytest
 
 from statehouse import Statehouse
-
-if TYPE_CHECKING:
-    from tests.conftest import StartCluster
+from tests.conftest import StartCluster
 
 
 def write(client: Statehouse, value: int) -> tuple[int, int]:
@@ -22,7 +18,7 @@ def write(client: Statehouse, value: int) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-def test_versions_and_commit_ts_go_on_across_restarts(fresh_cluster: StartCluster) -> None:
+def test_versions_and_commit_ts_continue_across_restarts(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
         first_ts, _ = write(client, 1)

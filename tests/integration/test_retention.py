@@ -1,4 +1,4 @@
-"""Operators say how much of history is kept, as the page tells them."""
+"""The retention procedure in the operations guide works as written."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.helpers import markdown
 from tests.helpers.machines import section
 
 
-def test_the_page_for_operators_works_as_it_stands(cluster, tmp_path, agent_id, monkeypatch):
+def test_retention_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")

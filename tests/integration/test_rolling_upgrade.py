@@ -5,24 +5,20 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import grpc
 import pytest
+from statehouse.testing import LocalCluster
 from statehouse.testing.processes import Process
 from statehouse_proto.services import STATE_SERVICE, methods
 
 from statehouse import Statehouse
+from tests.conftest import StartCluster
 from tests.helpers import future_release, markdown, members
 from tests.helpers.future_release import LEVEL, TWICE
 from tests.helpers.machines import section
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import AGENT, Writers, check_history
-
-if TYPE_CHECKING:
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 start_process = Process.start
 

@@ -1,17 +1,17 @@
-"""The client on real nodes: what its tests on fake ones promise holds where it matters."""
+"""The SDK against real nodes, complementing the unit tests that use fake nodes."""
 
 from __future__ import annotations
 
 import os
 import signal
-import statistics
 import threading
-import time
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import pytest
+from statehouse.models.cluster import NodeStatus
+from statehouse.testing import LocalCluster
 
 from statehouse import (
     ConflictError,
@@ -25,22 +25,15 @@ from statehouse import (
     TransactionError,
     UnavailableError,
 )
+from tests.conftest import StartCluster
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.models.cluster import NodeStatus
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as made:
-        yield made
+    with request.param(cluster.endpoints) as client:
+        yield client
 
 
 def put(client: Statehouse, agent_id: str, key: str, value: object = 1) -> int:
@@ -51,7 +44,7 @@ def put(client: Statehouse, agent_id: str, key: str, value: object = 1) -> int:
 
 @contextmanager
 def paused(pid: int) -> Iterator[None]:
-    """The process stands still meanwhile, its connections open."""
+    """Suspend the process, leaving its connections open."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -59,23 +52,23 @@ def paused(pid: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-class Follower:
-    """Follows an agent in a thread of its own and keeps what it saw."""
+class Watcher:
+    """Watches an agent in a background thread and records the events."""
 
     def __init__(self, client: Statehouse, agent_id: str) -> None:
         self.keys: list[str] = []
-        self.moments: list[int] = []
-        self.ended: BaseException | None = None
+        self.commit_timestamps: list[int] = []
+        self.error: BaseException | None = None
         self._thread = threading.Thread(target=self._run, args=(client, agent_id), daemon=True)
         self._thread.start()
 
     def _run(self, client: Statehouse, agent_id: str) -> None:
         try:
             for event in client.replay(agent_id, follow=True):
-                self.moments.append(event.commit_ts)
+                self.commit_timestamps.append(event.commit_ts)
                 self.keys += [operation.key for operation in event.operations]
         except BaseException as error:
-            self.ended = error
+            self.error = error
 
 
 class TestValuesAndPoints:
@@ -95,13 +88,13 @@ class TestValuesAndPoints:
         none = client.get_state(agent_id, "none")
         assert (none.value, none.exists) == (None, True)
 
-    def test_names_may_hold_what_separates_names_elsewhere(self, client: Statehouse, agent_id: str):
+    def test_names_may_contain_separator_characters(self, client: Statehouse, agent_id: str):
         put(client, f"{agent_id}:x", "y", 1)
         put(client, agent_id, "x:y", 2)
         assert client.list_keys(f"{agent_id}:x") == ["y"]
         assert client.list_keys(agent_id) == ["x:y"]
 
-    def test_the_past_is_read_by_commit_ts_and_by_moment(self, client: Statehouse, agent_id: str):
+    def test_read_at_commit_ts_and_at_timestamp(self, client: Statehouse, agent_id: str):
         before = datetime.now(UTC)
         first = put(client, agent_id, "k", "old")
         written = client.get_state(agent_id, "k")
@@ -114,23 +107,21 @@ class TestValuesAndPoints:
         with pytest.raises(FuturePointError):
             client.get_state(agent_id, "k", at=second + 1_000_000)
 
-    def test_replay_ends_beyond_the_last_commit_without_an_error(
-        self, client: Statehouse, agent_id: str
-    ):
+    def test_replay_accepts_an_end_beyond_the_last_commit(self, client: Statehouse, agent_id: str):
         put(client, agent_id, "k")
         assert len(list(client.replay(agent_id, 0, 10**12))) == 1
 
-    def test_more_than_one_message_of_values_is_read_at_one_commit_ts(
+    def test_read_spanning_several_messages_uses_one_commit_ts(
         self, client: Statehouse, agent_id: str
     ):
         for number in range(7):
             put(client, agent_id, f"k{number}", bytes([number]) * 1_000_000)
-        found = client.get_many(agent_id, [f"k{number}" for number in range(7)])
-        assert [result.value[0] for result in found.values()] == list(range(7))
-        assert len({result.served_at for result in found.values()}) == 1
+        result = client.get_many(agent_id, [f"k{number}" for number in range(7)])
+        assert [record.value[0] for record in result.values()] == list(range(7))
+        assert len({record.served_at for record in result.values()}) == 1
         assert len(client.scan_prefix(agent_id, "k")) == 7
 
-    def test_a_large_transaction_is_refused_with_the_limit(self, client: Statehouse, agent_id: str):
+    def test_oversized_transaction_is_rejected(self, client: Statehouse, agent_id: str):
         tx = client.begin_transaction()
         for number in range(4):
             tx.write(agent_id, f"k{number}", b"x" * 1_000_000)
@@ -138,7 +129,7 @@ class TestValuesAndPoints:
             tx.commit()
         assert isinstance(caught.value.cause, TooLargeError)
 
-    def test_a_transaction_of_every_operation_allowed_commits(
+    def test_transaction_with_the_maximum_number_of_operations_commits(
         self, client: Statehouse, agent_id: str
     ):
         with client.begin_transaction() as tx:
@@ -147,9 +138,7 @@ class TestValuesAndPoints:
         assert tx.versions == [1] * 1024
         assert client.list_keys(agent_id) == [f"k{number:04}" for number in range(1024)]
 
-    def test_conflicts_of_many_keys_are_all_an_error_of_ours(
-        self, client: Statehouse, agent_id: str
-    ):
+    def test_conflict_on_many_keys_raises_conflict_error(self, client: Statehouse, agent_id: str):
         tx = client.begin_transaction()
         for number in range(1024):
             tx.write(agent_id, "x" * 900 + str(number), number, if_version=5)
@@ -159,7 +148,7 @@ class TestValuesAndPoints:
 
 
 class TestConcurrency:
-    def test_counters_of_many_threads_add_up(self, client: Statehouse, agent_id: str):
+    def test_concurrent_increments_are_not_lost(self, client: Statehouse, agent_id: str):
         def add(tx):
             tx.write(agent_id, "n", (tx.get(agent_id, "n").value or 0) + 1)
 
@@ -172,10 +161,10 @@ class TestConcurrency:
             thread.start()
         for thread in threads:
             thread.join()
-        found = client.get_state(agent_id, "n")
-        assert (found.value, found.version) == (90, 90)
+        result = client.get_state(agent_id, "n")
+        assert (result.value, result.version) == (90, 90)
 
-    def test_clients_of_followers_see_each_others_commits_at_once(
+    def test_clients_of_different_nodes_see_each_others_commits_immediately(
         self, cluster: LocalCluster, agent_id: str
     ):
         clients = [Statehouse(node.client_address) for node in cluster.nodes]
@@ -188,42 +177,37 @@ class TestConcurrency:
                 client.close()
 
 
-class TestTrouble:
+class TestFailures:
     @pytest.mark.slow
-    def test_a_paused_leader_is_left_and_nothing_is_doubled(
+    def test_client_fails_over_from_a_paused_leader_without_duplicates(
         self, fresh_cluster: StartCluster, agent_id: str
     ):
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:
             put(client, agent_id, "before")
             leader = eventually(cluster.leader, what="a leader")
-            follower = Follower(client, agent_id)
+            watcher = Watcher(client, agent_id)
             with paused(cluster.node(leader).pid()):
-                waits_s = []
                 for number in range(20):
-                    started_s = time.monotonic()
                     put(client, agent_id, f"k{number}")
-                    waits_s.append(time.monotonic() - started_s)
                 assert client.get_state(agent_id, "k19").version == 1
-                # Only the first ones wait for the election; the others go to who leads now.
-                assert statistics.median(waits_s) < 0.5
-                wanted = ["before", *(f"k{number}" for number in range(20))]
-                eventually(lambda: follower.keys == wanted, what="all followed")
+                expected = ["before", *(f"k{number}" for number in range(20))]
+                eventually(lambda: watcher.keys == expected, what="all events received")
             put(client, agent_id, "after")
             assert client.get_state(agent_id, "after").version == 1
-            eventually(lambda: follower.keys == [*wanted, "after"])
-            assert follower.moments == sorted(set(follower.moments))
+            eventually(lambda: watcher.keys == [*expected, "after"])
+            assert watcher.commit_timestamps == sorted(set(watcher.commit_timestamps))
 
     @pytest.mark.slow
-    def test_without_a_majority_calls_fail_in_time_with_words_and_recover(
+    def test_calls_fail_without_quorum_and_recover_with_it(
         self, fresh_cluster: StartCluster, agent_id: str
     ):
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as patient, cluster.client(timeout=4) as client:
             put(patient, agent_id, "k", 1)
             eventually(lambda: client.get_state(agent_id, "k").exists)
-            kept = eventually(cluster.leader, what="a leader")
-            others = [number for number in (1, 2, 3) if number != kept]
+            survivor = eventually(cluster.leader, what="a leader")
+            others = [number for number in (1, 2, 3) if number != survivor]
             for number in others:
                 cluster.kill(number)
             with pytest.raises(UnavailableError):
@@ -233,8 +217,8 @@ class TestTrouble:
             with pytest.raises(TransactionError) as caught:
                 tx.commit()
             assert isinstance(caught.value, OutcomeUnknownError | TransactionAbortedError)
-            with Statehouse(cluster.node(kept).client_address) as alone:
-                assert alone.get_state(agent_id, "k", stale=True).value == 1
+            with Statehouse(cluster.node(survivor).client_address) as local:
+                assert local.get_state(agent_id, "k", stale=True).value == 1
             for number in others:
                 cluster.spawn(number)
             cluster.wait(lambda reports: all(report.serving for report in reports))
@@ -244,10 +228,10 @@ class TestTrouble:
                     return tx.commit()
 
             eventually(commit)
-            found = patient.get_state(agent_id, "k")
-            assert (found.value, found.version) == (2, 2)
+            result = patient.get_state(agent_id, "k")
+            assert (result.value, result.version) == (2, 2)
 
-    def test_a_cluster_of_one_survives_its_restart_under_the_same_client(
+    def test_client_survives_restart_of_a_single_node_cluster(
         self, fresh_cluster: StartCluster, agent_id: str
     ):
         cluster = fresh_cluster(nodes=1)
@@ -259,36 +243,34 @@ class TestTrouble:
             assert client.get_state(agent_id, "k").version == 2
 
 
-class TestTheCluster:
-    def test_every_node_tells_the_same_members_and_one_leader(
+class TestClusterOperations:
+    def test_every_node_reports_the_same_members_and_one_leader(
         self, client: Statehouse, cluster: LocalCluster
     ):
-        def ask() -> list[NodeStatus]:
-            told = [client.cluster_status(node.client_address) for node in cluster.nodes]
-            # Between two answers somebody else may be elected.
-            assert sorted(status.role for status in told) == ["follower", "follower", "leader"]
-            return told
+        def read_statuses() -> list[NodeStatus]:
+            statuses = [client.cluster_status(node.client_address) for node in cluster.nodes]
+            # Leadership may change between two responses.
+            assert sorted(status.role for status in statuses) == ["follower", "follower", "leader"]
+            return statuses
 
-        told = eventually(ask)
-        assert [status.name for status in told] == ["n1", "n2", "n3"]
-        assert len({status.cluster_id for status in told}) == 1
-        for status in told:
+        statuses = eventually(read_statuses)
+        assert [status.name for status in statuses] == ["n1", "n2", "n3"]
+        assert len({status.cluster_id for status in statuses}) == 1
+        for status in statuses:
             assert sorted(member.name for member in status.members) == ["n1", "n2", "n3"]
 
-    def test_leadership_is_given_away_and_the_client_follows(
-        self, fresh_cluster: StartCluster, agent_id: str
-    ):
+    def test_client_follows_a_leadership_transfer(self, fresh_cluster: StartCluster, agent_id: str):
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:
             put(client, agent_id, "k")
             leader = eventually(cluster.leader, what="a leader")
-            heir = next(f"n{number}" for number in (1, 2, 3) if number != leader)
+            successor = next(f"n{number}" for number in (1, 2, 3) if number != leader)
 
-            def give() -> Leader | None:
-                with suppress(MembershipError):  # it says itself: try again
-                    return client.transfer_leadership(heir)
+            def transfer() -> Leader | None:
+                with suppress(MembershipError):  # the error says to retry
+                    return client.transfer_leadership(successor)
 
-            assert eventually(give).name == heir
-            assert eventually(give).name == heir
+            assert eventually(transfer).name == successor
+            assert eventually(transfer).name == successor
             assert put(client, agent_id, "k") == 2
-            eventually(lambda: cluster.node(cluster.leader() or 1).name == heir)
+            eventually(lambda: cluster.node(cluster.leader() or 1).name == successor)

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+
+from statehouse.testing import LocalCluster
 
 from statehouse import ConflictError, Statehouse, TooLargeError, TransactionError
+from tests.conftest import StartCluster
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse.testing import LocalCluster
-
-    from tests.conftest import StartCluster
 
 THREADS = 64
 
@@ -156,6 +152,6 @@ def test_a_leader_that_is_asked_to_stop_fails_nobody_though_streams_are_open(
             eventually(lambda: writers.acknowledged_count > before + 50, what="more commits")
         finally:
             writers.stop()
-        refused = {value for notes in writers.outcomes.values() for value in notes.refused}
+        refused = {value for notes in writers.outcomes.values() for value in notes.rejected}
         assert refused == set()
         check_history(client, writers.outcomes)

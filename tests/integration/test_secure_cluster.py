@@ -204,11 +204,11 @@ def test_the_port_of_clients_greets_users_only(machines, tmp_path, caller):
 @contextmanager
 def undeposed(machines, admin):
     """The leader leads on, whatever happens meanwhile; unless a node stood still."""
-    with StallDetector(machines.folder, machines.pids()) as standstill:
+    with StallDetector(machines.folder, machines.pids()) as detector:
         term = admin.cluster_status().term
         yield
         after = admin.cluster_status().term
-    assert after == term or standstill.stalled
+    assert after == term or detector.stalled
 
 
 def test_all_clients_may_return_at_once(machines, tmp_path):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
 
 import pytest
+from statehouse.testing import LocalCluster
 
 from statehouse import (
     BeforeBeginningError,
@@ -24,11 +25,6 @@ from statehouse import (
 from tests.helpers.agents import put, remove, values_of
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.testing import LocalCluster
 
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])

@@ -13,8 +13,9 @@ import signal
 import sys
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from statehouse.models.cluster import NodeStatus
 from statehouse.testing.processes import (
     HOST,
     PEER_PORT_OFFSET,
@@ -25,11 +26,6 @@ from statehouse.testing.processes import (
 
 from statehouse import Statehouse, StatehouseError
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse.models.cluster import NodeStatus
 
 MACHINES = 16
 STRAYS_MAX = 4

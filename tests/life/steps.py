@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import re
 import signal
-from typing import TYPE_CHECKING
+from random import Random
 
 from statehouse import Statehouse
 from tests.helpers import members
 from tests.helpers.waiting import eventually
-from tests.life.site import copy_disk
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from tests.life.site import Node, Site
+from tests.life.site import Node, Site, copy_disk
 
 CHANGE_TIMEOUT_S = 60.0
 MEMBERS_MAX = 5

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.life import steps, walk
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 # The shortest text that holds four things in each of their 24 orders.
 EVERY_ORDER = "123412314231243121342132413214321"

@@ -16,8 +16,9 @@ import shutil
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from random import Random
 
 from statehouse import Statehouse
 from tests.helpers.waiting import eventually
@@ -25,11 +26,7 @@ from tests.helpers.workload import Writers, check_history
 from tests.life import steps
 from tests.life.site import Site
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from random import Random
-
-    Step = Callable[[Site, Random], None]
+Step = Callable[[Site, Random], None]
 
 WRITERS = 2
 WRITES_WITHIN_S = 30.0

@@ -13,14 +13,12 @@ import runpy
 import signal
 import sys
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any
 
 # Imported once, before the first fork; each run makes its own client.
 import statehouse._sync.client
 import statehouse._transport.blocking_exchange
-
-if TYPE_CHECKING:
-    from types import FrameType
 
 
 def main(script: str, namespace: str) -> None:

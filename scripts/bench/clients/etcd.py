@@ -1,8 +1,7 @@
-"""How the bench uses etcd: its gRPC API, one channel to the leader, reads linearizable.
+"""The etcd client: one gRPC channel to the leader, with linearizable reads.
 
-The leader is the node that answers soonest, so this is etcd at its best. A commit is one put, a
-point is a number of etcd's own history, and a replay is a watch from its beginning: all keys have
-one prefix for each agent, and nothing is compacted.
+Talking to the leader is etcd's best case. A commit is one put, a point is a revision, and a replay
+is a watch of the agent's key prefix from revision 1. Nothing is compacted.
 """
 
 from __future__ import annotations
@@ -16,12 +15,13 @@ import grpc.aio
 
 from scripts.bench.clients import etcd_wire as wire
 from scripts.bench.clients.interface import AGENT, HISTORY_AGENT, history_key
-from scripts.bench.work import KINDS
+from scripts.bench.workloads import KINDS
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 TRY_TIMEOUT_S = 0.25
-"""What a put may take before it is taken for lost with the leader; etcd's own clients wait longer,
-which would count against it."""
+"""After this time a put is retried on the next node. etcd's own clients wait longer, which would
+worsen its result.
+"""
 
 PAUSE_S = 0.02
 
@@ -56,16 +56,16 @@ class Client:
         await self._put(wire.PutRequest(key=_key(AGENT, key), value=value))
 
     async def get(self, key: str) -> bytes:
-        answer = await self._range(wire.RangeRequest(key=_key(AGENT, key)))
-        return answer.kvs[0].value
+        response = await self._range(wire.RangeRequest(key=_key(AGENT, key)))
+        return response.kvs[0].value
 
     async def now(self) -> int:
-        answer = await self._range(wire.RangeRequest(key=b"no such key"))
-        return answer.header.revision
+        response = await self._range(wire.RangeRequest(key=b"no such key"))
+        return response.header.revision
 
     async def get_at(self, key: str, point: int) -> bytes:
-        answer = await self._range(wire.RangeRequest(key=_key(AGENT, key), revision=point))
-        return answer.kvs[0].value
+        response = await self._range(wire.RangeRequest(key=_key(AGENT, key), revision=point))
+        return response.kvs[0].value
 
     async def add_history(self, numbers: range, value: bytes) -> None:
         for number in numbers:
@@ -78,7 +78,7 @@ class Client:
         await call.write(wire.WatchRequest(create_request=_from_the_beginning(HISTORY_AGENT)))
         async for message in call:
             if message.canceled:
-                raise RuntimeError("etcd ended the watch: its history does not reach back so far")
+                raise RuntimeError("etcd canceled the watch: the revision was compacted")
             for event in message.events:
                 read_bytes += len(event.kv.value)
             seen += len(message.events)
@@ -89,20 +89,20 @@ class Client:
 
 
 def _from_the_beginning(agent: str) -> Any:
-    # A range that ends at the prefix with its last byte raised: all keys of that prefix.
+    # Incrementing the last byte of the prefix gives the end of its key range.
     prefix = _key(agent, "")
     end = prefix[:-1] + bytes([prefix[-1] + 1])
     return wire.WatchCreateRequest(key=prefix, range_end=end, start_revision=1)
 
 
 class FailoverClient:
-    """See interface.FailoverClient: a node after the other, as etcd's own clients do.
+    """See interface.FailoverClient. Tries the nodes round-robin, like etcd's own clients.
 
-    A put that is repeated writes the same value once more, which is all this measure needs.
+    A retried put may write the same value twice, which does not affect the measurement.
     """
 
     def __init__(self, addresses: str) -> None:
-        self._channels = [grpc.aio.insecure_channel(one) for one in addresses.split(",")]
+        self._channels = [grpc.aio.insecure_channel(address) for address in addresses.split(",")]
         self._puts = cycle(
             wire.unary(channel, wire.PUT, wire.PutRequest, wire.PutResponse)
             for channel in self._channels
@@ -123,7 +123,7 @@ class FailoverClient:
             try:
                 await put(request, timeout=TRY_TIMEOUT_S)
             except grpc.aio.AioRpcError:
-                # Another caller may have gone on already.
+                # Another caller may have switched nodes already.
                 if put is self._put:
                     self._put = next(self._puts)
                 await asyncio.sleep(PAUSE_S)

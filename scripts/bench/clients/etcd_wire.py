@@ -1,8 +1,7 @@
-"""The few messages of etcd's v3 API that the bench sends, as classes made here.
+"""Message classes for the subset of etcd's v3 API that the benchmark uses.
 
-A well-kept etcd client for Python hardly exists, and what a client library adds would count against
-etcd: so it is asked by its own gRPC API, with the fewest fields. Field numbers are those of etcd's
-public `rpc.proto` and `kv.proto`; fields left out are skipped by protobuf.
+Calling the gRPC API directly avoids charging etcd for the overhead of a third-party Python client.
+Field numbers come from etcd's `rpc.proto` and `kv.proto`; protobuf skips the omitted fields.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _SCALARS = {
     "uint64": _Field.TYPE_UINT64,
 }
 
-# Of each message: its fields as "type name number"; "*" for a repeated one.
+# Each field is "type name number"; a leading "*" means repeated.
 _MESSAGES = {
     "ResponseHeader": ("uint64 member_id 2", "int64 revision 3"),
     "KeyValue": ("bytes key 1", "int64 mod_revision 3", "bytes value 5"),
@@ -53,11 +52,11 @@ def _classes() -> dict[str, Any]:
         name="bench_etcd.proto", package="bench_etcd", syntax="proto3"
     )
     for message, fields in _MESSAGES.items():
-        described = file.message_type.add(name=message)
-        for written in fields:
-            kind, name, number = written.split()
+        descriptor = file.message_type.add(name=message)
+        for declaration in fields:
+            kind, name, number = declaration.split()
             label = _Field.LABEL_REPEATED if kind.startswith("*") else _Field.LABEL_OPTIONAL
-            field = described.field.add(name=name, number=int(number), label=label)
+            field = descriptor.field.add(name=name, number=int(number), label=label)
             kind = kind.removeprefix("*")
             if kind in _SCALARS:
                 field.type = _SCALARS[kind]
@@ -71,20 +70,20 @@ def _classes() -> dict[str, Any]:
     }
 
 
-_MADE = _classes()
-PutRequest: Any = _MADE["PutRequest"]
-PutResponse: Any = _MADE["PutResponse"]
-RangeRequest: Any = _MADE["RangeRequest"]
-RangeResponse: Any = _MADE["RangeResponse"]
-WatchCreateRequest: Any = _MADE["WatchCreateRequest"]
-WatchRequest: Any = _MADE["WatchRequest"]
-WatchResponse: Any = _MADE["WatchResponse"]
-StatusRequest: Any = _MADE["StatusRequest"]
-StatusResponse: Any = _MADE["StatusResponse"]
+_CLASSES = _classes()
+PutRequest: Any = _CLASSES["PutRequest"]
+PutResponse: Any = _CLASSES["PutResponse"]
+RangeRequest: Any = _CLASSES["RangeRequest"]
+RangeResponse: Any = _CLASSES["RangeResponse"]
+WatchCreateRequest: Any = _CLASSES["WatchCreateRequest"]
+WatchRequest: Any = _CLASSES["WatchRequest"]
+WatchResponse: Any = _CLASSES["WatchResponse"]
+StatusRequest: Any = _CLASSES["StatusRequest"]
+StatusResponse: Any = _CLASSES["StatusResponse"]
 
 
 def unary(channel: Any, path: str, request: Any, response: Any) -> Any:
-    """A callable of a unary method, on a channel of grpc or of grpc.aio."""
+    """Return a stub for a unary method on a grpc or grpc.aio channel."""
     return channel.unary_unary(
         path,
         request_serializer=request.SerializeToString,

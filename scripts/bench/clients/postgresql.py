@@ -1,8 +1,7 @@
-"""How the bench uses PostgreSQL: psycopg 3 and a pool, as users keep agent state in tables.
+"""The PostgreSQL client: psycopg 3 with a connection pool.
 
-A commit is a transaction of two statements: the event is inserted, the row of the key's state is
-written or replaced. Two indexes of the events serve the reads of the past. Everything else is
-as the server comes.
+A commit is one transaction that inserts the event and upserts the key's current state. Two indexes
+on the events serve historical reads.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import ClassVar, Self
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
 from scripts.bench.clients.interface import AGENT, CONNECTIONS_MAX, HISTORY_AGENT, history_key
-from scripts.bench.work import KINDS, THREADS
+from scripts.bench.workloads import KINDS, THREADS
 
 TABLES = """
 create table if not exists events (
@@ -58,7 +57,7 @@ class Client:
             address,
             min_size=CONNECTIONS_MAX,
             max_size=CONNECTIONS_MAX,
-            # A read by itself needs no BEGIN and COMMIT around it.
+            # A single read needs no BEGIN and COMMIT.
             kwargs={"autocommit": True},
             open=False,
         )

@@ -1,7 +1,7 @@
-"""How the bench uses Redis: redis-py, a connection for each call under way, hiredis to parse.
+"""The Redis client: redis-py with hiredis and one connection per in-flight call.
 
-A commit is one MULTI: the event goes to the end of the agent's list, the value into its hash. A
-list knows no state of the past, so there is no as-of get.
+A commit is one MULTI that appends the event to the agent's list and sets the value in its hash.
+As-of reads are not supported.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import redis
 import redis.asyncio
 
 from scripts.bench.clients.interface import AGENT, CONNECTIONS_MAX, HISTORY_AGENT, history_key
-from scripts.bench.work import COMMIT, GET, MIXED, REPLAY, THREADS
+from scripts.bench.workloads import COMMIT, GET, MIXED, REPLAY, THREADS
 
 EVENTS_AT_A_TIME = 1000
 
@@ -49,7 +49,7 @@ class Client:
         return None
 
     async def get_at(self, key: str, point: None) -> bytes:
-        raise NotImplementedError("a list of events knows no state of the past")
+        raise NotImplementedError("Redis has no as-of reads")
 
     async def add_history(self, numbers: range, value: bytes) -> None:
         events = [_event(history_key(number), value) for number in numbers]

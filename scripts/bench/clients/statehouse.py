@@ -1,14 +1,11 @@
-"""How the bench uses Statehouse: one AsyncStatehouse for tasks, one Statehouse for threads.
-
-A commit is a transaction with one write: event, record, receipt. Reads are linearizable.
-"""
+"""The Statehouse client. A commit is a transaction with one write; reads are linearizable."""
 
 from __future__ import annotations
 
 from typing import ClassVar, Self
 
 from scripts.bench.clients.interface import AGENT, HISTORY_AGENT, history_key
-from scripts.bench.work import KINDS
+from scripts.bench.workloads import KINDS
 from statehouse import AsyncStatehouse, Statehouse
 
 
@@ -55,7 +52,7 @@ class Client:
 
 
 FailoverClient = Client
-"""Every client of Statehouse finds the new leader and repeats the commit under the same op id."""
+"""The regular client finds the new leader and retries with the same idempotency key."""
 
 
 class BlockingClient:

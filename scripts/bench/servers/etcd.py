@@ -1,22 +1,19 @@
-"""The etcd nodes of the bench: three processes with every setting as etcd comes."""
+"""A three-node etcd cluster with default settings."""
 
 from __future__ import annotations
 
 import shutil
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import grpc
 
 from scripts.bench.clients import etcd_wire as wire
-from scripts.bench.failures import BenchFailed
+from scripts.bench.errors import BenchmarkError
 from scripts.bench.servers.interface import HOST, Child, first_line, free_ports, wait_for
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
 NODES = 3
-ASK_TIMEOUT_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 
 
 class Server:
@@ -32,7 +29,7 @@ class Server:
 
     @staticmethod
     def missing() -> str:
-        return "" if shutil.which("etcd") else "no program etcd: apt-get install etcd-server"
+        return "" if shutil.which("etcd") else "etcd not found: apt-get install etcd-server"
 
     def version(self) -> str:
         return first_line(["etcd", "--version"]).rpartition(" ")[2]
@@ -62,7 +59,7 @@ class Server:
     def lose_leader(self, signal_number: int) -> int:
         leader = self._leader()
         if leader is None:
-            raise BenchFailed("no node of etcd leads: there is no leader to lose")
+            raise BenchmarkError("etcd has no leader")
         self._children[leader].send(signal_number)
         if signal_number == signal.SIGKILL:
             self._children.pop(leader).kill()
@@ -99,24 +96,24 @@ class Server:
     def _wait_until_agreed(self) -> None:
         wait_for(
             lambda: self._leader() is not None,
-            "three nodes of etcd agree on a leader",
+            "etcd to elect a leader",
             list(self._children.values()),
         )
 
     def _leader(self) -> int | None:
-        """The number of the node that all nodes take for the leader."""
-        told = [_status(address) for address in self._addresses()]
-        leaders = {status.leader for status in told if status is not None}
-        if None in told or len(leaders) != 1:
+        """Return the leader's number if all nodes agree on it."""
+        statuses = [_status(address) for address in self._addresses()]
+        leaders = {status.leader for status in statuses if status is not None}
+        if None in statuses or len(leaders) != 1:
             return None
-        members = [status.header.member_id for status in told]
+        members = [status.header.member_id for status in statuses]
         return members.index(leader) if (leader := leaders.pop()) in members else None
 
 
 def _status(address: str) -> wire.StatusResponse | None:
     with grpc.insecure_channel(address) as channel:
-        ask = wire.unary(channel, wire.STATUS, wire.StatusRequest, wire.StatusResponse)
+        get_status = wire.unary(channel, wire.STATUS, wire.StatusRequest, wire.StatusResponse)
         try:
-            return ask(wire.StatusRequest(), timeout=ASK_TIMEOUT_S)
+            return get_status(wire.StatusRequest(), timeout=STATUS_TIMEOUT_S)
         except grpc.RpcError:
             return None

@@ -1,7 +1,7 @@
-"""What the bench asks of every system's servers, and what they share as child processes.
+"""The interface of each system's servers, and helpers for their processes.
 
-A server is started for its turn in a round and stopped after it, so that nothing else runs while
-another system is measured; what it stored stays in its folder for the next round.
+A server runs only during its turn in a round, so that it does not disturb the others. Its data
+directory is kept for the next round.
 """
 
 from __future__ import annotations
@@ -10,13 +10,11 @@ import importlib.util
 import socket
 import subprocess
 import time
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
 
-from scripts.bench.failures import BenchFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+from scripts.bench.errors import BenchmarkError
 
 HOST = "127.0.0.1"
 START_TIMEOUT_S = 60.0
@@ -25,51 +23,51 @@ POLL_INTERVAL_S = 0.05
 
 
 class Server(Protocol):
-    """The processes of one system on loopback ports of their own."""
+    """The processes of one system, listening on loopback."""
 
     setup: str
-    """How it runs, in words for the report."""
+    """A description of the configuration, for the report."""
 
     def __init__(self, folder: Path) -> None: ...
 
     @staticmethod
     def missing() -> str:
-        """What it would need and is not here; empty if it can run."""
+        """Describe a missing prerequisite, or return "" if the system can run."""
 
     def version(self) -> str:
-        """As the program tells it; to be asked after it was started once."""
+        """Return the server's version. Call this only after the first start."""
 
     def start(self) -> None:
-        """Returns when writes are taken."""
+        """Start the processes and wait until they accept writes."""
 
     def stop(self) -> None:
-        """Ends all processes; what is durable stays."""
+        """Stop all processes and keep the data."""
 
     @property
     def address(self) -> str:
-        """What the client is given, once started."""
+        """The address for the client, once started."""
 
     @property
     def pids(self) -> list[int]:
-        """The processes; their children count as them."""
+        """The server processes. Their children are included in CPU measurements."""
 
 
 class Replicated(Server, Protocol):
-    """A server of several nodes that goes on when one is lost."""
+    """A cluster that survives the loss of a node."""
 
     @property
     def addresses(self) -> str:
-        """All nodes, for a client that finds its way by itself."""
+        """The addresses of all nodes, for a client that fails over."""
 
     def lose_leader(self, signal_number: int) -> int:
-        """SIGKILL or SIGSTOP to the node that leads; returns its number."""
+        """Send SIGKILL or SIGSTOP to the leader and return its number."""
 
     def revive(self, number: int) -> None:
-        """Brings that node back and returns when all nodes agree on a leader."""
+        """Restart or resume the node and wait until all nodes agree on a leader."""
 
 
 class Child:
-    """One server process, its output in a file; ended by its process id, never by a name."""
+    """A server process that logs to a file."""
 
     def __init__(
         self, command: list[str], log: Path, *, stop_signal: int, user: str | None = None
@@ -93,22 +91,21 @@ class Child:
         return self._process.pid
 
     def require_running(self) -> None:
-        """Raises BenchFailed with its last words if it has ended."""
+        """Raise BenchmarkError with the last log lines if the process has exited."""
         if self._process.poll() is not None:
-            words = "\n  ".join(self.log.read_text(errors="replace").splitlines()[-5:])
-            raise BenchFailed(f"{self._process.args[0]} ended; {self.log} says:\n  {words}")
+            tail = "\n  ".join(self.log.read_text(errors="replace").splitlines()[-5:])
+            raise BenchmarkError(f"{self._process.args[0]} exited; end of {self.log}:\n  {tail}")
 
     def send(self, signal_number: int) -> None:
-        """Sends it a signal."""
         self._process.send_signal(signal_number)
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self._process.kill()
         self._process.wait(STOP_TIMEOUT_S)
 
     def stop(self) -> None:
-        """Asks it to stop, kills it if it does not."""
+        """Stop the process gracefully, or kill it after a timeout."""
         if self._process.poll() is None:
             self._process.send_signal(self._stop_signal)
         try:
@@ -118,37 +115,39 @@ class Child:
 
 
 def wait_for(ready: Callable[[], bool], what: str, children: list[Child]) -> None:
-    """Returns when `ready` holds; BenchFailed at the deadline or when a child has ended."""
+    """Wait until `ready` holds; raise BenchmarkError on timeout or if a child exits."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while not ready():
         for child in children:
             child.require_running()
         if time.monotonic() > deadline_s:
             logs = ", ".join(str(child.log) for child in children)
-            raise BenchFailed(f"{what}: not so after {START_TIMEOUT_S:g} s; see {logs}")
+            raise BenchmarkError(
+                f"timed out waiting for {what} after {START_TIMEOUT_S:g} s; see {logs}"
+            )
         time.sleep(POLL_INTERVAL_S)
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports the kernel had free at this moment."""
+    """Return ports that are currently free."""
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for one in sockets:
-            one.bind((HOST, 0))
-        return [one.getsockname()[1] for one in sockets]
+        for listener in sockets:
+            listener.bind((HOST, 0))
+        return [listener.getsockname()[1] for listener in sockets]
     finally:
-        for one in sockets:
-            one.close()
+        for listener in sockets:
+            listener.close()
 
 
 def first_line(command: list[str]) -> str:
-    """What a program prints first, such as its version."""
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30)
-    return done.stdout.splitlines()[0]
+    """Return the first line of a command's output."""
+    result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30)
+    return result.stdout.splitlines()[0]
 
 
 def missing_library(name: str) -> str:
-    """In words, if the Python library is not installed."""
+    """Describe the missing Python library, or return "" if it is installed."""
     if importlib.util.find_spec(name) is not None:
         return ""
-    return f"no Python library {name}: pip install '.[bench]'"
+    return f"Python library {name} not found: pip install '.[bench]'"

@@ -1,4 +1,4 @@
-"""The PostgreSQL server of the bench: one, with every setting as it comes."""
+"""A single PostgreSQL server with default settings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scripts.bench.servers.interface import (
 
 INSTALLED = Path("/usr/lib/postgresql")
 OWNER = "postgres"
-"""The user Debian makes for it; PostgreSQL refuses to run as root."""
+"""The user that Debian's package creates; PostgreSQL refuses to run as root."""
 
 INIT_TIMEOUT_S = 120
 
@@ -39,21 +39,21 @@ class Server:
 
     @staticmethod
     def missing() -> str:
-        if _programs() is None:
+        if _bin_directory() is None:
             return f"no server below {INSTALLED}: apt-get install postgresql"
         if os.geteuid() == 0 and not _is_user(OWNER):
             return f"no user {OWNER}, and PostgreSQL refuses to run as root"
         return missing_library("psycopg") or missing_library("psycopg_pool")
 
     def version(self) -> str:
-        return first_line([str(_required_programs() / "postgres"), "--version"]).split()[2]
+        return first_line([str(_require_bin_directory() / "postgres"), "--version"]).split()[2]
 
     def start(self) -> None:
         if not self._data.exists():
             self._initialise()
         self._child = Child(
             [
-                str(_required_programs() / "postgres"),
+                str(_require_bin_directory() / "postgres"),
                 *("-D", str(self._data), "-p", str(self._port), "-h", HOST),
                 *("-k", "", "-c", "fsync=on", "-c", "synchronous_commit=on"),
             ],
@@ -61,7 +61,7 @@ class Server:
             stop_signal=signal.SIGINT,
             user=self._user,
         )
-        wait_for(self._ready, "PostgreSQL takes connections", [self._child])
+        wait_for(self._ready, "PostgreSQL to accept connections", [self._child])
 
     def stop(self) -> None:
         if self._child is not None:
@@ -82,7 +82,7 @@ class Server:
             shutil.chown(self._folder, self._user, self._user)
         subprocess.run(
             [
-                str(_required_programs() / "initdb"),
+                str(_require_bin_directory() / "initdb"),
                 *("-D", str(self._data), "-U", "bench", "--auth=trust", "-E", "UTF8"),
                 *("--locale=C", "--no-instructions"),
             ],
@@ -95,12 +95,12 @@ class Server:
         )
 
     def _ready(self) -> bool:
-        asked = subprocess.run(
-            [str(_required_programs() / "pg_isready"), "-q", "-h", HOST, "-p", str(self._port)],
+        result = subprocess.run(
+            [str(_require_bin_directory() / "pg_isready"), "-q", "-h", HOST, "-p", str(self._port)],
             check=False,
             timeout=10,
         )
-        return asked.returncode == 0
+        return result.returncode == 0
 
 
 def _is_user(name: str) -> bool:
@@ -111,14 +111,14 @@ def _is_user(name: str) -> bool:
     return True
 
 
-def _programs() -> Path | None:
-    """Where the newest installed release has its programs."""
-    found = [path.parent for path in INSTALLED.glob("*/bin/postgres")]
-    return max(found, key=lambda path: float(path.parent.name), default=None)
+def _bin_directory() -> Path | None:
+    """Return the bin directory of the newest installed version."""
+    candidates = [path.parent for path in INSTALLED.glob("*/bin/postgres")]
+    return max(candidates, key=lambda path: float(path.parent.name), default=None)
 
 
-def _required_programs() -> Path:
-    found = _programs()
-    if found is None:
+def _require_bin_directory() -> Path:
+    directory = _bin_directory()
+    if directory is None:
         raise FileNotFoundError(f"no PostgreSQL server below {INSTALLED}")
-    return found
+    return directory

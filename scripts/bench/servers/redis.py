@@ -1,10 +1,10 @@
-"""The Redis server of the bench: one, that syncs its log before it answers."""
+"""A single Redis server that fsyncs its append-only file before responding."""
 
 from __future__ import annotations
 
 import shutil
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from scripts.bench.servers.interface import (
     HOST,
@@ -14,9 +14,6 @@ from scripts.bench.servers.interface import (
     missing_library,
     wait_for,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Server:
@@ -32,7 +29,7 @@ class Server:
     @staticmethod
     def missing() -> str:
         if shutil.which("redis-server") is None:
-            return "no program redis-server: apt-get install redis-server"
+            return "redis-server not found: apt-get install redis-server"
         return missing_library("redis")
 
     def version(self) -> str:
@@ -50,7 +47,7 @@ class Server:
             self._folder / "log",
             stop_signal=signal.SIGTERM,
         )
-        wait_for(self._ready, "Redis has read its log and answers", [self._child])
+        wait_for(self._ready, "Redis to load its data", [self._child])
 
     def stop(self) -> None:
         if self._child is not None:
@@ -60,7 +57,7 @@ class Server:
     def _ready(self) -> bool:
         from redis import Redis, RedisError
 
-        # It listens from the start, but refuses whatever is asked until its log is read again.
+        # Redis listens immediately but rejects commands until it has loaded its data.
         try:
             with Redis.from_url(self.address) as client:
                 return bool(client.ping())

@@ -1,18 +1,15 @@
-"""The Statehouse nodes of the bench: three processes, started as everybody starts them."""
+"""A three-node Statehouse cluster with default settings."""
 
 from __future__ import annotations
 
 import os
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from statehouse.testing import LocalCluster
 
-from scripts.bench.failures import BenchFailed
+from scripts.bench.errors import BenchmarkError
 from statehouse import Statehouse
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NODES = 3
 
@@ -57,7 +54,7 @@ class Server:
         leader = self._cluster.leader()
         pid = None if leader is None else self._cluster.node(leader).pid()
         if leader is None or pid is None:
-            raise BenchFailed("no node of Statehouse leads: there is no leader to lose")
+            raise BenchmarkError("Statehouse has no leader")
         os.kill(pid, signal_number)
         return leader
 

@@ -1,4 +1,4 @@
-"""The runner of the pages' snippets runs what a reader would run, and fails when it fails."""
+"""The snippet runner executes what a reader would run and reports failures."""
 
 import os
 from textwrap import dedent
@@ -19,7 +19,7 @@ def run(text, tmp_path, **replacements):
 
 
 def test_blocks_are_found_with_their_language_and_line():
-    found = page(
+    blocks = page(
         """\
         # Title
 
@@ -32,14 +32,14 @@ def test_blocks_are_found_with_their_language_and_line():
           ```
         """
     )
-    assert [(one.language, one.line, one.code) for one in found] == [
+    assert [(block.language, block.line, block.code) for block in blocks] == [
         ("python", 4, "x = 1\n"),
         ("bash", 8, "true\n"),
     ]
 
 
-def test_an_exemption_holds_for_the_next_block_only():
-    found = page(
+def test_not_run_marker_applies_only_to_the_next_block():
+    blocks = page(
         """\
         <!-- not run: needs three machines -->
 
@@ -57,47 +57,47 @@ def test_an_exemption_holds_for_the_next_block_only():
         ```
         """
     )
-    assert [one.not_run for one in found] == ["needs three machines", "", ""]
+    assert [block.not_run for block in blocks] == ["needs three machines", "", ""]
 
 
-def test_a_fence_that_is_never_closed_is_an_error():
+def test_unclosed_fence_is_an_error():
     with pytest.raises(ValueError, match=r"page\.md:1: the fence is never closed"):
         page("```python\nx = 1\n")
 
 
-def test_python_shares_a_namespace_and_other_languages_are_left_alone(tmp_path):
+def test_python_blocks_share_a_namespace_and_other_languages_are_skipped(tmp_path):
     text = "```python\nx = 1\n```\n```toml\nx\n```\n```python\nassert x == 1\n```\n"
     assert run(text, tmp_path) == 2
 
 
-def test_python_that_raises_fails_with_its_place(tmp_path):
+def test_python_exception_is_reported_with_its_location(tmp_path):
     with pytest.raises(markdown.PageFailure, match=r"page.md:2: ZeroDivisionError"):
         run("```python\n1 / 0\n```\n", tmp_path)
 
 
-def test_shell_that_fails_in_any_line_fails_with_its_output(tmp_path):
+def test_shell_failure_on_any_line_is_reported_with_its_output(tmp_path):
     with pytest.raises(markdown.PageFailure, match=r"(?s)page.md:2: exit code 1.*was here"):
         run("```bash\necho was here\nfalse\ntrue\n```\n", tmp_path)
 
 
-def test_exempt_blocks_do_not_run(tmp_path):
+def test_not_run_blocks_are_skipped(tmp_path):
     assert run("<!-- not run: breaks -->\n```bash\nfalse\n```\n", tmp_path) == 0
 
 
-def test_a_console_block_must_print_what_it_shows(tmp_path):
+def test_console_block_output_must_match(tmp_path):
     good = "```console\n$ echo a 1234 b\na ... b\n$ true\n$ echo unseen\n```\n"
     assert run(good, tmp_path) == 1
     with pytest.raises(markdown.PageFailure, match=r"(?s)prints:\na\n.*not:\nb"):
         run("```console\n$ echo a\nb\n```\n", tmp_path)
 
 
-def test_what_a_reader_has_is_replaced_by_what_is_there(tmp_path):
+def test_replacements_are_applied_to_snippets(tmp_path):
     run("```bash\ntest here = here\n```\n```python\nassert 'here' == 'here'\n```\n", tmp_path)
     text = "```bash\ntest host:1 = there\n```\n```python\nassert 'host:1' == 'there'\n```\n"
     assert run(text, tmp_path, **{"host:1": "there"}) == 2
 
 
-def test_a_block_with_a_name_is_saved_and_run_only_by_the_shell(tmp_path):
+def test_named_block_is_saved_instead_of_run(tmp_path):
     text = """\
         Save it:
         <!-- file: greet.py -->
@@ -112,4 +112,4 @@ def test_a_block_with_a_name_is_saved_and_run_only_by_the_shell(tmp_path):
         ```
         """
     assert run(dedent(text), tmp_path) == 1
-    assert [one.file for one in page(text)] == ["greet.py", ""]
+    assert [block.file for block in page(text)] == ["greet.py", ""]

@@ -1,4 +1,4 @@
-"""What excuses a leader that lost its lead is not overlooked."""
+"""Stalls that can explain a lost leadership are detected."""
 
 import os
 import signal
@@ -7,21 +7,21 @@ import time
 
 import pytest
 
-from tests.helpers.stalls import SILENCE_S, StallDetector, measured
+from tests.helpers.stalls import STALL_S, StallDetector, retry_after_stall
 
 
-def test_a_process_that_stands_still_is_noticed(tmp_path):
+def test_stopped_process_is_detected(tmp_path):
     with subprocess.Popen(["sh", "-c", "while sleep 0.02; do :; done"]) as process:
-        with StallDetector(tmp_path, [process.pid]) as standstill:
+        with StallDetector(tmp_path, [process.pid]) as detector:
             os.kill(process.pid, signal.SIGSTOP)
-            time.sleep(SILENCE_S + 0.2)
+            time.sleep(STALL_S + 0.2)
         process.kill()
-    assert standstill.stalled
+    assert detector.stalled
 
 
-def test_what_fails_is_measured_again_only_after_a_standstill(tmp_path, monkeypatch):
-    stood_still = [True, False]
-    monkeypatch.setattr(StallDetector, "stalled", property(lambda _: stood_still.pop(0)))
+def test_failure_is_retried_only_after_a_stall(tmp_path, monkeypatch):
+    stalls = [True, False]
+    monkeypatch.setattr(StallDetector, "stalled", property(lambda _: stalls.pop(0)))
     with pytest.raises(ZeroDivisionError):
-        measured(tmp_path, lambda: 1 / 0, ZeroDivisionError)
-    assert stood_still == []
+        retry_after_stall(tmp_path, lambda: 1 / 0, ZeroDivisionError)
+    assert stalls == []

@@ -1,4 +1,4 @@
-"""The wait of all other tests neither gives up early nor hides what went wrong."""
+"""`eventually` neither gives up early nor hides errors."""
 
 import pytest
 from statehouse.errors import NoLeaderError
@@ -7,37 +7,37 @@ from tests.helpers.waiting import eventually
 
 
 def test_the_first_truthy_value_is_returned():
-    answers = iter([None, 0, "", "there"])
-    assert eventually(lambda: next(answers)) == "there"
+    results = iter([None, 0, "", "there"])
+    assert eventually(lambda: next(results)) == "there"
 
 
 def test_a_failing_assertion_means_not_yet():
-    answers = iter([1, 2, 3])
+    results = iter([1, 2, 3])
 
     def is_three() -> bool:
-        assert next(answers) == 3
+        assert next(results) == 3
         return True
 
     assert eventually(is_three)
 
 
 def test_a_cluster_without_a_leader_means_not_yet():
-    answers = iter([None, "there"])
+    results = iter([None, "there"])
 
-    def ask() -> str:
-        if answer := next(answers):
-            return answer
+    def read() -> str:
+        if result := next(results):
+            return result
         raise NoLeaderError("an election")
 
-    assert eventually(ask) == "there"
+    assert eventually(read) == "there"
 
 
-def test_the_deadline_is_an_assertion_that_names_what_was_awaited_and_seen():
+def test_timeout_reports_the_condition_and_its_last_value():
     with pytest.raises(AssertionError, match=r"a leader did not hold within 0 s; last: none yet"):
         eventually(lambda: NoneYet(), timeout_s=0, what="a leader")
 
 
-def test_an_error_other_than_an_assertion_is_not_waited_away():
+def test_other_exceptions_propagate():
     with pytest.raises(KeyError):
         eventually(lambda: {}["missing"])
 

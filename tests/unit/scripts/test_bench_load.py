@@ -1,4 +1,4 @@
-"""The load of the bench: what counts, what a failure does, what a silence is."""
+"""The benchmark's load generator, failover measurement and CPU accounting."""
 
 from __future__ import annotations
 
@@ -11,41 +11,41 @@ import pytest
 
 from scripts.bench import processes
 from scripts.bench.clients import etcd_wire as wire
-from scripts.bench.failover import silence_s
-from scripts.bench.failures import BenchFailed
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.failover import meets_guarantee, silence_s
 from scripts.bench.load import Window, by_tasks, by_threads
 
 
-def test_only_answers_in_the_window_count():
+def test_only_responses_inside_the_window_are_recorded():
     window = Window(warm_up_s=0.05, measure_s=0.5)
-    asked = 0
+    calls = 0
 
     async def call():
-        nonlocal asked
-        asked += 1
+        nonlocal calls
+        calls += 1
         await asyncio.sleep(0.001)
 
     asyncio.run(by_tasks([call] * 4, window))
-    assert 0 < len(window.took_s) < asked
+    assert 0 < len(window.latencies_s) < calls
     assert window.lasted_s >= 0.5
-    assert all(took_s >= 0.001 for took_s in window.took_s)
+    assert all(latency_s >= 0.001 for latency_s in window.latencies_s)
 
 
-def test_the_window_waits_for_an_answer():
+def test_window_waits_for_a_response():
     window = Window(0.0, 0.01)
     asyncio.run(by_tasks([lambda: asyncio.sleep(0.2)], window))
-    assert len(window.took_s) == 1
+    assert len(window.latencies_s) == 1
     assert window.lasted_s >= 0.2
 
 
-def test_the_edges_of_the_window_are_told():
+def test_callback_runs_when_the_window_opens_and_closes():
     edges = []
     window = Window(0.0, 0.01, on_edge=lambda: edges.append(1))
     asyncio.run(by_tasks([lambda: asyncio.sleep(0.001)], window))
     assert len(edges) == 2
 
 
-def test_a_failing_call_of_a_task_ends_the_load():
+def test_failing_task_stops_the_load():
     async def fail():
         raise ConnectionError("lost")
 
@@ -54,23 +54,23 @@ def test_a_failing_call_of_a_task_ends_the_load():
     assert failed.group_contains(ConnectionError, match="lost")
 
 
-def test_threads_ask_at_the_same_time():
-    together = threading.Barrier(4, timeout=10)
+def test_threads_call_concurrently():
+    barrier = threading.Barrier(4, timeout=10)
     met = set()
 
     def call():
         if threading.get_ident() not in met:
-            together.wait()
+            barrier.wait()
             met.add(threading.get_ident())
         time.sleep(0.001)
 
     window = Window(0.0, 0.5)
     by_threads([call] * 4, window)
     assert len(met) == 4
-    assert window.took_s
+    assert window.latencies_s
 
 
-def test_a_failing_call_of_a_thread_is_raised():
+def test_error_in_a_thread_is_raised():
     def fail():
         raise ConnectionError("lost")
 
@@ -78,26 +78,32 @@ def test_a_failing_call_of_a_thread_is_raised():
         by_threads([fail], Window(0.0, 0.01))
 
 
-def test_the_silence_is_the_longest_wait_after_the_loss():
+def test_failover_time_is_the_longest_gap_after_the_loss():
     before = [1.0, 1.1, 5.0]
     assert silence_s([*before, 7.5, 7.6, 9.0], lost_s=5.0) == 2.5
-    # What was acknowledged just after the loss was on its way already.
+    # A commit acknowledged just after the loss was already in flight.
     assert silence_s([*before, 5.01, 7.5], lost_s=5.005) == pytest.approx(2.49)
-    # The wait before the loss is not its doing.
+    # Time before the loss is not counted.
     assert silence_s([1.0, 5.0, 5.5], lost_s=4.8) == 0.5
 
 
 @pytest.mark.parametrize("acknowledged_s", [[], [1.0, 2.0], [6.0, 7.0]])
-def test_a_silence_needs_commits_on_both_sides(acknowledged_s):
-    with pytest.raises(BenchFailed, match="on both sides"):
+def test_failover_time_needs_commits_before_and_after_the_loss(acknowledged_s):
+    with pytest.raises(BenchmarkError, match="on both sides"):
         silence_s(acknowledged_s, lost_s=5.0)
 
 
-def test_the_processor_time_of_a_process_is_read_from_the_kernel():
+def test_failover_guarantee_bounds_the_median_and_the_worst_case():
+    assert meets_guarantee([0.2, 2.0, 4.0])
+    assert not meets_guarantee([0.2, 2.1, 2.1])
+    assert not meets_guarantee([0.2, 0.2, 4.1])
+
+
+def test_cpu_time_of_a_process_is_read_from_the_kernel():
     usage = processes.Usage([os.getpid()])
     usage.read()
-    # By either count: the kernel's, of other processes, goes by ticks and may run ahead.
-    counts = (time.process_time, lambda: processes.processor_s([os.getpid()]))
+    # Wait on both clocks: the kernel's counts in ticks and may run ahead.
+    counts = (time.process_time, lambda: processes.cpu_s([os.getpid()]))
     begun_s = [count() for count in counts]
     deadline_s = time.monotonic() + 10.0
     while min(count() - begun for count, begun in zip(counts, begun_s, strict=True)) < 0.03:
@@ -110,14 +116,14 @@ def test_the_processor_time_of_a_process_is_read_from_the_kernel():
     assert 0.0 <= spent.others <= 1.1
 
 
-def test_a_process_that_is_gone_has_no_processor_time():
-    assert processes.processor_s([2**22 + 1]) == 0.0
+def test_missing_process_has_no_cpu_time():
+    assert processes.cpu_s([2**22 + 1]) == 0.0
 
 
-def test_messages_of_etcd_have_the_bytes_of_its_protocol():
+def test_etcd_messages_match_its_wire_format():
     assert wire.PutRequest(key=b"k", value=b"v").SerializeToString() == b"\x0a\x01k\x12\x01v"
-    asked = wire.RangeRequest(key=b"k", revision=7)
-    assert asked.SerializeToString() == b"\x0a\x01k\x20\x07"
-    answered = wire.RangeResponse.FromString(b"\x0a\x02\x18\x05\x12\x06\x0a\x01k\x2a\x01v\x18\x00")
-    assert answered.header.revision == 5
-    assert answered.kvs[0].value == b"v"
+    request = wire.RangeRequest(key=b"k", revision=7)
+    assert request.SerializeToString() == b"\x0a\x01k\x20\x07"
+    response = wire.RangeResponse.FromString(b"\x0a\x02\x18\x05\x12\x06\x0a\x01k\x2a\x01v\x18\x00")
+    assert response.header.revision == 5
+    assert response.kvs[0].value == b"v"

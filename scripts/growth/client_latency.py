@@ -1,28 +1,23 @@
-"""What a lone caller of the SDK sees of a node, by the size of its store.
-
-Medians of many calls, in microseconds, each with its way over gRPC, for that is what users pay.
-"""
+"""Median end-to-end latencies of a single SDK client, by store size."""
 
 from __future__ import annotations
 
 import random
 import time
+from collections.abc import Callable
 from statistics import median
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from scripts.growth.costs import agent_with
 from scripts.growth.writing import Writer
 from statehouse import Statehouse
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 _CALLS = 400
 _REPLAYED_EVENTS = 2000
 
 
-class Seen(NamedTuple):
-    """Microseconds: of a commit, a get, an as-of get, and of each event of an agent's replay."""
+class Latencies(NamedTuple):
+    """Microseconds per commit, get, as-of get and replayed event."""
 
     commit_us: float
     get_us: float
@@ -30,22 +25,22 @@ class Seen(NamedTuple):
     replay_us: float
 
 
-def measure(address: str) -> Seen:
-    """What one caller sees of the node at `address`, on a store of scripts.growth."""
+def measure(address: str) -> Latencies:
+    """Measure the node at `address`, whose store was populated by scripts.growth."""
     with Statehouse(address, namespace="default", timeout=30) as client:
-        writer, draw = Writer(seed=4), random.Random(4)
+        writer, rng = Writer(seed=4), random.Random(4)
         newest = client.cluster_status().commit_ts
 
         def commit() -> None:
             tx = client.begin_transaction()
-            tx.write(*writer.place(), {"value": draw.random()})
+            tx.write(*writer.random_key(), {"value": rng.random()})
             tx.commit()
 
         agent_id = agent_with(newest, _REPLAYED_EVENTS)
-        return Seen(
+        return Latencies(
             _median_us(commit),
-            _median_us(lambda: client.get_state(*writer.place())),
-            _median_us(lambda: client.get_state(*writer.place(), at=draw.randrange(1, newest))),
+            _median_us(lambda: client.get_state(*writer.random_key())),
+            _median_us(lambda: client.get_state(*writer.random_key(), at=rng.randrange(1, newest))),
             _replay_us(lambda: sum(1 for _ in client.replay(agent_id))),
         )
 

@@ -1,0 +1,109 @@
+"""Benchmark statistics: samples, percentiles and the spread over rounds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, fields
+from statistics import median
+from typing import Any
+
+from scripts.bench.workloads import Workload
+
+RATE = "per_s"
+P50 = "p50_ms"
+P99 = "p99_ms"
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The result of one workload on one system in one round. A replay has no latencies."""
+
+    workload: Workload
+    count: int
+    lasted_s: float
+    p50_ms: float | None
+    p99_ms: float | None
+    client_us: float
+    """Client CPU time per operation."""
+    server_us: float
+    """CPU time of all server processes per operation."""
+    others: float
+    """Fraction of the machine's CPU used by unrelated processes."""
+
+    @property
+    def per_s(self) -> float:
+        return self.count / self.lasted_s
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return a flat dict of the workload's fields and the measurements."""
+        row = asdict(self)
+        return {**row.pop("workload"), **row}
+
+    @classmethod
+    def from_dict(cls, row: dict[str, Any]) -> Sample:
+        """The inverse of `to_dict`."""
+        names = {field.name for field in fields(Workload)}
+        workload = Workload(**{name: value for name, value in row.items() if name in names})
+        return cls(workload, **{name: value for name, value in row.items() if name not in names})
+
+
+@dataclass(frozen=True, slots=True)
+class CpuUsage:
+    """CPU time of client and servers in a window, and the fraction used by other processes."""
+
+    client_s: float
+    server_s: float
+    others: float
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """Median, minimum and maximum over the rounds."""
+
+    median: float
+    low: float
+    high: float
+
+
+def sample_of(
+    workload: Workload,
+    latencies_s: Sequence[float],
+    lasted_s: float,
+    spent: CpuUsage,
+    *,
+    count: int | None = None,
+) -> Sample:
+    """Build a sample from latencies, or from `count` if there are none.
+
+    Raises ValueError if no operation completed in the window.
+    """
+    responses = len(latencies_s) if count is None else count
+    if responses == 0:
+        raise ValueError(f"{workload}: no response in {lasted_s:.1f} s")
+    ordered = sorted(latencies_s)
+    return Sample(
+        workload,
+        responses,
+        round(lasted_s, 4),
+        _milliseconds(ordered, 0.50),
+        _milliseconds(ordered, 0.99),
+        round(spent.client_s / responses * 1e6, 1),
+        round(spent.server_s / responses * 1e6, 1),
+        round(spent.others, 3),
+    )
+
+
+def _milliseconds(ordered_s: Sequence[float], fraction: float) -> float | None:
+    return round(percentile(ordered_s, fraction) * 1000, 4) if ordered_s else None
+
+
+def percentile(ordered: Sequence[float], fraction: float) -> float:
+    """Return the nearest-rank percentile of sorted values."""
+    return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]
+
+
+def spread_of(values: Iterable[float]) -> Spread:
+    """Return the spread of one or more values."""
+    items = list(values)
+    return Spread(median(items), min(items), max(items))
