@@ -11,7 +11,6 @@ import json
 import random
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 from statehouse import OutcomeUnknownError, Statehouse, StatehouseError
