@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Runs a real cluster under fire and checks every answer it gave: real processes, real wires.
+"""Inject faults into a real cluster under load, and check every response that it gave.
 
     scripts/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
 
-A seed gives the schedule of faults. The last line is the summary; exit code 0: nothing is wrong, 1:
-something is, and the folder that is named holds history, logs and data, 2: cannot run here. Needs
-root, for the network namespaces the nodes live in; all of it is gone afterwards.
+The seed determines the fault schedule. Needs root, because the nodes run in temporary network
+namespaces. The last line is a summary. Exit status: 0 if there was no violation; 1 if there was,
+and the printed directory has the history, logs and data; 2 if a prerequisite is missing.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from scripts.environment import use_project_environment  # noqa: E402  # the path is set above
+from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
 
-from tests.chaos import sandbox  # noqa: E402  # needs that environment
-from tests.simulation.mutants import MUTANTS  # noqa: E402  # as above
+from tests.chaos import sandbox  # noqa: E402
+from tests.simulation.mutants import MUTANTS  # noqa: E402
 
 EXIT_CANNOT_RUN = 2
 
@@ -37,40 +37,40 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=2.0, help="of faults")
-    parser.add_argument("--seed", type=int, help="drawn if not given")
+    parser.add_argument("--minutes", type=float, default=2.0, help="how long to inject faults")
+    parser.add_argument("--seed", type=int, help="default: random")
     parser.add_argument("--nodes", type=int, default=3, choices=(3, 5))
-    parser.add_argument("--rate", type=float, default=400.0, help="operations a second, at most")
-    parser.add_argument("--only", action="append", default=[], metavar="KIND")
+    parser.add_argument("--rate", type=float, default=400.0, help="maximum operations per second")
+    parser.add_argument("--only", action="append", default=[], metavar="KIND", help="fault kind")
     parser.add_argument(
         "--faults-min",
         type=int,
         default=1,
-        help="fewer are red; a slow machine gets twice the minutes for them",
+        help="fail with fewer faults; a slow machine gets up to twice the time to reach this",
     )
-    parser.add_argument("--operations-min", type=int, default=100, help="as --faults-min")
+    parser.add_argument("--operations-min", type=int, default=100, help="likewise for operations")
     parser.add_argument(
         "--mutant",
         default="",
         choices=["", *MUTANTS],
         metavar="NAME",
-        help="a guard the nodes do without, one of scripts/simulate.py --list-mutants",
+        help="disable a safety check in the nodes; see scripts/simulate.py --list-mutants",
     )
-    parser.add_argument("--folder", type=Path, help="where everything is kept, also when green")
+    parser.add_argument("--folder", type=Path, help="keep all artifacts here, even on success")
     return parser
 
 
 def _report(folder: Path) -> dict[str, Any]:
-    """What the run found; a run that broke off is a violation by itself."""
+    """Load the run's report. A missing report counts as a violation."""
     try:
         report: dict[str, Any] = json.loads((folder / "report.json").read_text())
     except FileNotFoundError:
-        return {"violations": ["the run broke off before it was judged"]}
+        return {"violations": ["the run aborted before its history was checked"]}
     return report
 
 
-def _judge(report: dict[str, Any], arguments: argparse.Namespace) -> list[str]:
-    violations = [str(one) for one in report["violations"]]
+def _violations(report: dict[str, Any], arguments: argparse.Namespace) -> list[str]:
+    violations = [str(violation) for violation in report["violations"]]
     for what in ("faults", "operations"):
         done, wanted = report.get(what, 0), getattr(arguments, f"{what}_min")
         if done < wanted:
@@ -87,20 +87,20 @@ def main() -> int:
     folder = arguments.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
     folder = folder.resolve()
     folder.mkdir(parents=True, exist_ok=True)
-    shape = ["--minutes", f"{arguments.minutes:g}", "--seed", str(seed)]
-    shape += ["--nodes", str(arguments.nodes), "--rate", f"{arguments.rate:g}"]
-    shape += ["--faults-min", str(arguments.faults_min)]
-    shape += ["--operations-min", str(arguments.operations_min)]
-    shape += ["--mutant", arguments.mutant]
-    shape += [word for kind in arguments.only for word in ("--only", kind)]
-    sandbox.run_inside("tests.chaos.run", ["--folder", str(folder), *shape])
+    options = ["--minutes", f"{arguments.minutes:g}", "--seed", str(seed)]
+    options += ["--nodes", str(arguments.nodes), "--rate", f"{arguments.rate:g}"]
+    options += ["--faults-min", str(arguments.faults_min)]
+    options += ["--operations-min", str(arguments.operations_min)]
+    options += ["--mutant", arguments.mutant]
+    options += [word for kind in arguments.only for word in ("--only", kind)]
+    sandbox.run_inside("tests.chaos.run", ["--folder", str(folder), *options])
     report = _report(folder)
-    violations = _judge(report, arguments)
+    violations = _violations(report, arguments)
     for violation in violations:
         print(f"VIOLATION: {violation}")
     if violations:
-        print(f"reproduce: scripts/chaos.py {shlex.join(shape)}")
-        print(f"everything that was seen: {folder}")
+        print(f"reproduce: scripts/chaos.py {shlex.join(options)}")
+        print(f"artifacts: {folder}")
     verdict = f"{len(violations)} violations" if violations else "0 violations"
     kinds = len(report.get("faults_by_kind", {}))
     print(

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Kills nodes at chosen system calls and checks what they know when they come back.
+"""Kill nodes at chosen system calls, and check their state after they restart.
 
     scripts/crashpoints.py [--points 30 | --all] [--seed S] [--folder DIR]
 
-A point is the N-th time a thread makes a call such as fdatasync, rename or write. The last line is
-the summary; exit code 0: nothing is wrong, 1: something is, and the folder that is named holds
-data and logs, 2: cannot run here.
+A crash point is the Nth time that a thread makes a call such as fdatasync, rename or write. The
+last line is a summary. Exit status: 0 if there was no violation; 1 if there was, and the printed
+directory has the data and logs; 2 if a prerequisite is missing.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from scripts.environment import use_project_environment  # noqa: E402  # the path is set above
+from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
 
-from tests.crashpoints import points  # noqa: E402  # needs that environment
-from tests.crashpoints.run import run  # noqa: E402  # as above
+from tests.crashpoints import points  # noqa: E402
+from tests.crashpoints.run import run  # noqa: E402
 
 EXIT_CANNOT_RUN = 2
 MISSED_SHARE_MAX = 0.2
@@ -36,11 +36,11 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--points", type=int, default=30)
-    parser.add_argument("--all", action="store_true", help="every point of every role: hours")
-    parser.add_argument("--seed", type=int, help="drawn if not given")
-    parser.add_argument("--points-min", type=int, default=1, help="fewer are red")
-    parser.add_argument("--folder", type=Path, help="where everything is kept, also when green")
+    parser.add_argument("--points", type=int, default=30, help="number of crash points to try")
+    parser.add_argument("--all", action="store_true", help="every point of every role (hours)")
+    parser.add_argument("--seed", type=int, help="default: random")
+    parser.add_argument("--points-min", type=int, default=1, help="fail if fewer points are hit")
+    parser.add_argument("--folder", type=Path, help="keep all artifacts here, even on success")
     return parser
 
 
@@ -64,7 +64,7 @@ def main() -> int:
     if outcome.violations:
         wanted = "--all" if arguments.all else f"--points {arguments.points}"
         print(f"reproduce: scripts/crashpoints.py {wanted} --seed {seed}")
-        print(f"everything that was seen: {folder}")
+        print(f"artifacts: {folder}")
     elif arguments.folder is None:
         shutil.rmtree(folder)
     roles = ", ".join(f"{count} {role}" for role, count in outcome.points_by_role.items())

@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Starts, stops and breaks a Statehouse cluster on this machine: one process a node, loopback only.
+"""Run a Statehouse cluster on this machine, with one process per node, on loopback only.
 
     scripts/local_cluster.py start [--nodes 3] [--base-port 50051] [--data ./local-cluster]
     scripts/local_cluster.py status | stop | wipe
     scripts/local_cluster.py kill 2 | restart 2 | join 4
 
-Node K listens for clients on base port + K - 1, for its peers 1000 above. --base-port 0 takes free
-ports. A folder remembers its nodes and ports, so later commands need --data only. `kill` is
-SIGKILL; `join 4` starts a node that waits for `statehousectl cluster add`. Exit code 0: done, and
-for `start` and `status`: all members serve and the cluster takes writes; 1: not so, and why.
+Node K listens for clients on base port + K - 1, and for peers on that port + 1000. --base-port 0
+picks free ports. The data directory records the nodes and ports, so later commands need only
+--data. `kill` sends SIGKILL; `join 4` starts a node that waits for `statehousectl cluster add`.
+`start` and `status` exit with status 0 only if all members are serving and writes are accepted.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ import signal
 import sys
 from pathlib import Path
 
-# Until `main` runs, an interruption would be a traceback.
+# Without this, Ctrl-C during the imports would print a traceback.
 signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from scripts.environment import use_project_environment  # noqa: E402  # the path is set above
+from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
 
-from statehouse.testing import ClusterError, LocalCluster  # noqa: E402  # as above
-from statehouse.testing.local_cluster import LAYOUT  # noqa: E402  # needs that environment
+from statehouse.testing import ClusterError, LocalCluster  # noqa: E402
+from statehouse.testing.local_cluster import LAYOUT  # noqa: E402
 
 DEFAULT_BASE_PORT = 50051
 DEFAULT_DATA = Path("local-cluster")
@@ -51,21 +51,21 @@ def _run(arguments: argparse.Namespace) -> int:
     if not (arguments.data / LAYOUT).exists():
         if arguments.command in ("status", "stop", "kill", "restart"):
             raise ClusterError(
-                f"there is no cluster in {arguments.data.resolve()}: --data says where it is, and "
-                "`start` makes one"
+                f"there is no cluster in {arguments.data.resolve()}: pass its directory with "
+                "--data, or create one with `start`"
             )
         base_port = DEFAULT_BASE_PORT if base_port is None else base_port
     cluster = LocalCluster(arguments.data, nodes=arguments.nodes, base_port=base_port)
     match arguments.command:
         case "start":
             cluster.start()
-            # It has waited until all served: one that is busy just now is no failure.
+            # start() waited until every node was serving, so a briefly busy node is not a failure.
             _print_status(cluster)
         case "status":
             return _print_status(cluster)
         case "stop":
             for name in (killed := cluster.stop()):
-                print(f"{name} did not stop when asked and was killed", file=sys.stderr)
+                print(f"{name} did not stop on SIGTERM and was killed", file=sys.stderr)
             return 1 if killed else 0
         case "kill":
             cluster.kill(arguments.number)
@@ -81,15 +81,15 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def number(text: str) -> int:
-    """Of a node: 2 or n2."""
+    """Parse a node number, given as 2 or n2."""
     return int(text.removeprefix("n"))
 
 
 def _parser() -> argparse.ArgumentParser:
     shared = argparse.ArgumentParser(add_help=False)
     shared.add_argument("--nodes", type=int, choices=range(1, 10), metavar="1-9")
-    shared.add_argument("--base-port", type=int, help="0: free ones")
-    shared.add_argument("--data", type=Path, default=DEFAULT_DATA, help="the cluster's folder")
+    shared.add_argument("--base-port", type=int, help="first client port; 0 picks free ports")
+    shared.add_argument("--data", type=Path, default=DEFAULT_DATA, help="the cluster's directory")
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -113,7 +113,7 @@ def main() -> int:
         print(f"local_cluster: {error}", file=sys.stderr)
         return 1
     except BrokenPipeError:
-        # `... | head -1` has seen enough; the interpreter must not write the rest at its exit.
+        # The reader of the pipe has exited. Stop Python from flushing stdout again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 141
     except KeyboardInterrupt:

@@ -1,15 +1,14 @@
 #!/usr/bin/env python3
-"""Runs the simulated cluster of tests/simulation over many seeds, and says what it met.
+"""Run the deterministic cluster simulation in tests/simulation over a range of seeds.
 
     scripts/simulate.py [--seeds 100] [--start 0] [--seconds S] [--jobs 1] [--verbose]
-    scripts/simulate.py --mutant NAME        one guard taken out: must be noticed
+    scripts/simulate.py --mutant NAME        disable one safety check; expects a violation
     scripts/simulate.py --list-mutants
 
-One seed is one run, the same on every machine: the process starts itself again with hash
-randomisation off. --seconds replaces each seed's virtual seconds of faults. A mutant's script is
-played first, if it has one; without --start its seeds begin at the one known to find it. Exit code
-0: no violation; 1: a violation, with the command that shows it again, or a run that did too little
-to prove anything.
+A seed produces the same run on every machine; the script re-executes itself with hash
+randomization disabled. A mutant's scripted scenario runs first, if it has one. Without --start,
+its seeds begin at the one known to catch it. Exits with status 1 on a violation, printing the
+command that reproduces it, or if the run had too little coverage to be meaningful.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT), *(str(ROOT / name) for name in ("cluster", "statehouse", "sdk"))]
 
-from tests.simulation.known_seeds import seed_of  # noqa: E402  # the path is set above
-from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402  # as above
-from tests.simulation.options import draw  # noqa: E402  # as above
-from tests.simulation.scripted import SCRIPTS, played  # noqa: E402  # as above
-from tests.simulation.summary import summed  # noqa: E402  # as above
-from tests.simulation.world import Report, World  # noqa: E402  # as above
+from tests.simulation.known_seeds import seed_of  # noqa: E402
+from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402
+from tests.simulation.options import draw  # noqa: E402
+from tests.simulation.scripted import SCRIPTS, played  # noqa: E402
+from tests.simulation.summary import summed  # noqa: E402
+from tests.simulation.world import Report, World  # noqa: E402
 
 
 def main() -> int:
@@ -45,7 +44,7 @@ def main() -> int:
         os.execve(
             sys.executable, [sys.executable, *sys.argv], {**os.environ, "PYTHONHASHSEED": "0"}
         )
-    # The library warns about what mutants make it do; the checker says it better.
+    # pysyncobj logs warnings under mutants, which the checker reports more precisely.
     logging.disable(logging.CRITICAL)
     if arguments.mutant in SCRIPTS:
         with mutation(arguments.mutant):
@@ -57,20 +56,20 @@ def main() -> int:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    began = time.monotonic()
+    started = time.monotonic()
     start = seed_of(arguments.mutant) if arguments.start is None else arguments.start
     seeds = range(start, start + arguments.seeds)
-    one = partial(run_seed, seconds=arguments.seconds, mutant=arguments.mutant)
+    run = partial(run_seed, seconds=arguments.seconds, mutant=arguments.mutant)
     reports: list[Report] = []
     with multiprocessing.Pool(arguments.jobs) as pool:
-        for report in pool.imap(one, seeds):
+        for report in pool.imap(run, seeds):
             reports.append(report)
             if arguments.verbose:
                 print(f"seed {report.seed}: {report.virtual_s:.1f} s, trace {report.trace}")
             if report.violation:
                 break
     summary = summed(reports)
-    print(summary.line(time.monotonic() - began))
+    print(summary.line(time.monotonic() - started))
     print(f"reached: {summary.reached()}")
     if arguments.verbose:
         for what, count in sorted(summary.counts.items()):
@@ -81,7 +80,7 @@ def _run(arguments: argparse.Namespace) -> int:
         print(failed.details, end="")
         print(f"again: {_command(failed.seed, arguments)}")
         return 1
-    # Shorter runs are asked for by whoever knows why; mutants have only to be caught.
+    # The coverage minimums apply neither to deliberately shortened runs nor to mutants.
     missing = [] if arguments.seconds or arguments.mutant else summary.too_little()
     for what in missing:
         print(f"too little: {what}")
@@ -89,7 +88,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def run_seed(seed: int, seconds: float | None, mutant: str) -> Report:
-    """One run; in a process of its own or not."""
+    """Run one seed, and return a report that can be passed between processes."""
     options = draw(seed)
     if seconds is not None:
         options = replace(options, faulty_s=seconds)
@@ -103,13 +102,13 @@ def run_seed(seed: int, seconds: float | None, mutant: str) -> Report:
 
 def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--seeds", type=int, default=100, help="how many, one after the other")
-    parser.add_argument("--start", type=int, help="the first seed, or 0")
+    parser.add_argument("--seeds", type=int, default=100, help="number of consecutive seeds")
+    parser.add_argument("--start", type=int, help="first seed (default: 0)")
     parser.add_argument("--seconds", type=float, help="virtual seconds of faults in each run")
-    parser.add_argument("--jobs", type=int, default=1, help="processes")
+    parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--mutant", default="", choices=["", *MUTANTS], metavar="NAME")
     parser.add_argument("--list-mutants", action="store_true")
-    parser.add_argument("--verbose", action="store_true", help="each seed, and all counters")
+    parser.add_argument("--verbose", action="store_true", help="print each seed and all counters")
     return parser.parse_args()
 
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Runs a command on a machine that stands still now and then, as busy and virtual ones do.
+"""Run a command while periodically freezing it, to imitate stalls of a busy or virtual machine.
 
     sudo scripts/standstill.py [--seed S] [--every-s 5] [--longest-s 2.5] COMMAND...
 
-All processes that the command has started stop in one instant and go on together, while clocks run
-on. A test that fails then looked once, or counted on time. The exit code is the command's.
+The cgroup freezer pauses and resumes all of the command's processes together, while clocks keep
+running. A test that fails under it depends on timing. Exits with the command's status.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from pathlib import Path
 
 
 def _hierarchy() -> Path:
-    """Where the kernel lets processes be grouped (cgroup v2)."""
+    """Return the mount point of the cgroup v2 hierarchy."""
     for mount in Path("/proc/mounts").read_text().splitlines():
-        _, place, kind, *_ = mount.split()
+        _, mount_point, kind, *_ = mount.split()
         if kind == "cgroup2":
-            return Path(place)
-    sys.exit("standstill: this machine has no cgroup v2")
+            return Path(mount_point)
+    sys.exit("standstill: cgroup v2 is not mounted")
 
 
 def _run(group: Path, arguments: argparse.Namespace) -> int:
-    draw, count = random.Random(arguments.seed), 0
+    rng, count = random.Random(arguments.seed), 0
     freezer, members = group / "cgroup.freeze", group / "cgroup.procs"
-    # 0 is whoever writes it: the command, before it begins.
+    # Writing 0 moves the writer, here the child just before exec, into the cgroup.
     process = subprocess.Popen(arguments.command, preexec_fn=lambda: _write(members, "0"))
     try:
         while True:
             with suppress(subprocess.TimeoutExpired):
-                code = process.wait(draw.uniform(0.5, 1.5) * arguments.every_s)
-                print(f"standstill: the machine stood still {count} times", file=sys.stderr)
+                code = process.wait(rng.uniform(0.5, 1.5) * arguments.every_s)
+                print(f"standstill: froze the command {count} times", file=sys.stderr)
                 return code
             _write(freezer, "1")
-            time.sleep(draw.uniform(0.5, 1.0) * arguments.longest_s)
+            time.sleep(rng.uniform(0.5, 1.0) * arguments.longest_s)
             _write(freezer, "0")
             count += 1
     finally:
@@ -61,7 +61,7 @@ def main() -> int:
     parser.add_argument("command", nargs=argparse.REMAINDER)
     arguments = parser.parse_args()
     if not arguments.command:
-        parser.error("which command?")
+        parser.error("a command is required")
     group = _hierarchy() / f"standstill-{os.getpid()}"
     try:
         group.mkdir()
@@ -70,7 +70,7 @@ def main() -> int:
     try:
         return _run(group, arguments)
     finally:
-        # What the command has left running keeps it.
+        # This fails if the command left processes running.
         with suppress(OSError):
             group.rmdir()
 

@@ -1,6 +1,6 @@
-"""A call that a page mentions in a sentence or a table can be made as it stands there.
+"""Calls written as inline code in the documentation match the real signatures.
 
-Blocks of code are run by test_pages.py; nobody runs what stands between two backticks.
+Code blocks are executed by test_readme.py, but inline code is not.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ OWNERS = (
 INLINE = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 
 
-def functions(name):
-    """The public functions of that name, as they are called on an object of their class."""
+def signatures(name):
+    """Yield the parameters, without `self`, of each public callable with this name."""
     for owner in OWNERS:
         function = getattr(owner, name, None)
         if callable(function) and not name.startswith("_"):
@@ -34,7 +34,7 @@ def functions(name):
 
 
 def calls(text):
-    """The calls among the inline code of a page."""
+    """Yield the source, function name and AST of each call in a page's inline code."""
     prose = re.sub(r"^```.*?^```", "", text, flags=re.DOTALL | re.MULTILINE)
     for code in INLINE.findall(prose):
         try:
@@ -47,48 +47,52 @@ def calls(text):
             yield code, name, expression
 
 
-def fault(call, parameters):
-    """Why a reader who writes the call like this gets something else; "" if he does not."""
-    by_name = {one.name: one for one in parameters}
-    in_order = [one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD]
+def mismatch(call, parameters):
+    """Return why the call does not match the parameters, or "" if it does."""
+    by_name = {parameter.name: parameter for parameter in parameters}
+    in_order = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+    ]
     if len(call.args) > len(in_order):
         return f"takes {len(in_order)} arguments by position"
     for argument, name in zip(call.args, in_order, strict=False):
         if isinstance(argument, ast.Name) and argument.id in by_name and argument.id != name:
             return f"{argument.id} is read as {name}"
-    open_ended = any(one.kind is one.VAR_KEYWORD for one in parameters)
-    for place, keyword in enumerate(call.keywords, len(call.args)):
+    open_ended = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    for position, keyword in enumerate(call.keywords, len(call.args)):
         known = by_name.get(keyword.arg)
         if known is None:
             if not open_ended:
                 return f"has no {keyword.arg}"
         elif isinstance(keyword.value, ast.Constant) and keyword.value.value == known.default:
-            # Written as it is declared: then its place counts, too.
-            read_as = in_order[place : place + 1] or [keyword.arg]
+            # A keyword with its default value reads as a signature, so its position matters too.
+            read_as = in_order[position : position + 1] or [keyword.arg]
             if read_as != [keyword.arg]:
-                return f"{keyword.arg} in this place is read as {read_as[0]}"
+                return f"{keyword.arg} in this position is read as {read_as[0]}"
     return ""
 
 
-def test_a_call_in_a_sentence_can_be_made():
-    faults = []
+def test_inline_calls_match_signatures():
+    mismatches = []
     for page in PAGES:
         for code, name, call in calls(page.read_text("utf-8")):
-            found = [fault(call, parameters) for parameters in functions(name)]
-            if found and all(found):
-                faults.append(f"{page.relative_to(ROOT)}: `{code}`: {found[0]}")
-    assert not faults, "\n".join(faults)
+            reasons = [mismatch(call, parameters) for parameters in signatures(name)]
+            if reasons and all(reasons):
+                mismatches.append(f"{page.relative_to(ROOT)}: `{code}`: {reasons[0]}")
+    assert not mismatches, "\n".join(mismatches)
 
 
-def test_the_fault_that_this_is_for_is_found():
+def test_mismatched_calls_are_detected():
     def list_keys(agent_id, namespace=None, *, prefix=""): ...
 
     declared = list(inspect.signature(list_keys).parameters.values())
-    for text, verdict in (
-        ('list_keys(agent_id, prefix="")', "prefix in this place is read as namespace"),
+    for text, expected in (
+        ('list_keys(agent_id, prefix="")', "prefix in this position is read as namespace"),
         ("list_keys(agent_id, prefix)", "prefix is read as namespace"),
         ("list_keys(agent_id, key=5)", "has no key"),
         ("list_keys(agent_id, namespace)", ""),
         ('list_keys(agent_id, prefix="a")', ""),
     ):
-        assert fault(ast.parse(text, mode="eval").body, declared) == verdict
+        assert mismatch(ast.parse(text, mode="eval").body, declared) == expected

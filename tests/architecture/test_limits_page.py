@@ -1,18 +1,18 @@
-"""The limits page says what the code says, and the code tells each limit's unit."""
+"""The limits page is generated from the code, where each limit documents its unit."""
 
 import pytest
 
 from scripts import generate_docs
 
 
-def test_the_limits_page_is_what_the_limits_file_gives():
+def test_limits_page_is_up_to_date():
     page = (generate_docs.ROOT / "docs" / "limits.md").read_text("utf-8")
     assert page == generate_docs.limits_page(generate_docs.LIMITS.read_text("utf-8")), (
         "run scripts/generate_docs.py and commit docs/limits.md"
     )
 
 
-def test_each_limit_becomes_a_row_with_its_figure_in_a_larger_unit():
+def test_each_limit_becomes_a_table_row():
     source = 'NAME_BYTES_MAX: Final = 2 * 1024\n"""Bytes of\n    a name."""\n'
     assert "| `name_bytes_max` | 2,048 (2 KiB) | Bytes of a name. |" in generate_docs.limits_page(
         source
@@ -29,15 +29,15 @@ def test_each_limit_becomes_a_row_with_its_figure_in_a_larger_unit():
         ("KEYS_MAX", 1024, "1,024"),
     ],
 )
-def test_figures_are_read_in_the_largest_unit_that_is_exact(name, value, words):
+def test_values_also_use_the_largest_exact_unit(name, value, words):
     assert generate_docs.in_words(name, value) == words
 
 
-def test_a_limit_without_a_docstring_is_refused():
+def test_limit_without_a_docstring_is_rejected():
     with pytest.raises(SystemExit, match="KEYS_MAX needs a docstring"):
         generate_docs.limits_page("KEYS_MAX: Final = 1\n")
 
 
-def test_a_limit_that_is_not_a_figure_is_refused():
+def test_non_constant_limit_is_rejected():
     with pytest.raises(SystemExit, match="no product"):
         generate_docs.limits_page('KEYS_MAX: Final = read_it()\n"""Keys."""\n')

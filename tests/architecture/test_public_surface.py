@@ -1,4 +1,4 @@
-"""What `import statehouse` offers changes only on purpose, is written up, and costs little."""
+"""The names exported by `statehouse` change only on purpose, are documented, and import lazily."""
 
 import ast
 import re
@@ -13,14 +13,14 @@ ROOT = Path(__file__).resolve().parents[2]
 STORED = Path(__file__).with_name("public_surface.txt")
 
 
-def test_the_public_names_are_sorted_and_as_stored():
+def test_public_names_are_sorted_and_match_the_snapshot():
     assert list(statehouse.__all__) == sorted(statehouse.__all__)
     assert list(statehouse.__all__) == STORED.read_text().split(), (
-        "the public surface changed: if that is meant, write the names into public_surface.txt"
+        "the public API changed: if that is intended, update public_surface.txt"
     )
 
 
-def test_every_public_name_is_there():
+def test_every_public_name_resolves():
     for name in statehouse.__all__:
         assert getattr(statehouse, name) is not None
 
@@ -31,7 +31,7 @@ def test_every_public_name_is_in_the_sdk_guide():
     assert missing == []
 
 
-def test_a_name_is_what_type_checkers_take_it_for():
+def test_type_checkers_see_the_runtime_objects():
     tree = ast.parse(Path(statehouse.__file__).read_text())
     for_checkers = next(node for node in tree.body if isinstance(node, ast.If))
     names = {}
@@ -48,24 +48,24 @@ def test_completion_offers_every_public_name():
 
 
 def loaded(code, *modules):
-    """Which of the modules a new process has loaded after it ran the code."""
+    """Run the code in a new process, and return which of the modules it imported."""
     code = f"import sys; {code}; print(*(name for name in {modules} if name in sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return done.stdout.split()
 
 
-def test_a_client_loads_nothing_of_the_node_and_no_command_line():
+def test_client_imports_neither_the_server_nor_the_cli():
     node = ("rocksdict", "pysyncobj", "statehouse_server.core", "statehouse_cluster")
     command_line = ("click", "rich", "statehouse.cli")
     assert loaded("from statehouse import Statehouse", *node, *command_line) == []
 
 
-def test_who_runs_pytest_without_the_fixture_loads_no_client():
+def test_pytest_plugin_does_not_import_the_client():
     plugin = "statehouse.testing.plugin"
     assert loaded(f"import {plugin}", "grpc", "google", "statehouse.errors", plugin) == [plugin]
 
 
-def test_a_node_and_a_page_of_help_load_no_client():
+def test_server_and_cli_startup_do_not_import_the_client():
     client = ("statehouse._async", "statehouse._sync", "statehouse.models", "statehouse._session")
     assert loaded("import statehouse_server.daemon", *client) == []
     assert loaded("import statehouse.cli.main", *client, "grpc") == []

@@ -70,4 +70,4 @@ def test_a_run_that_did_too_little_is_red_and_says_how_to_repeat_it(tmp_path):
     assert "VIOLATION: too little: " in ended.stdout
     assert "operations, at least 1000000 were wanted" in ended.stdout
     assert "reproduce: scripts/chaos.py --minutes 0.02 --seed 5" in ended.stdout
-    assert f"everything that was seen: {tmp_path}" in ended.stdout
+    assert f"artifacts: {tmp_path}" in ended.stdout

@@ -1,4 +1,4 @@
-"""What ships for containers: a node takes its settings, and has the certificates that it needs."""
+"""Nodes accept the settings in the Compose and Kubernetes files, and get valid certificates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLIENT_VARIABLES = {"STATEHOUSE_CREDENTIALS"}
 
 @pytest.fixture(scope="module")
 def image() -> dict[str, str]:
-    """What the image sets."""
+    """The environment variables that the Dockerfile sets."""
     dockerfile = (DEPLOY / "Dockerfile").read_text()
     return dict(re.findall(r"(STATEHOUSE_\w+)=(\S+)", dockerfile))
 
@@ -29,7 +29,9 @@ def image() -> dict[str, str]:
 def compose() -> list[dict[str, str]]:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     del services["secure"]
-    assert all(name == one["environment"]["STATEHOUSE_NAME"] for name, one in services.items())
+    assert all(
+        name == service["environment"]["STATEHOUSE_NAME"] for name, service in services.items()
+    )
     return [service["environment"] for service in services.values()]
 
 
@@ -41,7 +43,7 @@ def stateful_set():
 
 @pytest.fixture
 def secure(tmp_path, monkeypatch):
-    """The files that the command in a text makes; it ends with its line, or the next if told."""
+    """A function that runs the certificate command found in a file, and returns its output path."""
     monkeypatch.chdir(tmp_path)
 
     def secure(file: str) -> Path:
@@ -69,9 +71,9 @@ def kubernetes(stateful_set) -> list[dict[str, str]]:
     return pods
 
 
-@pytest.mark.parametrize("where", ["compose", "kubernetes"])
-def test_three_nodes_take_their_settings_and_name_each_other(where, image, request):
-    nodes = [image | environment for environment in request.getfixturevalue(where)]
+@pytest.mark.parametrize("platform", ["compose", "kubernetes"])
+def test_settings_describe_a_three_node_cluster(platform, image, request):
+    nodes = [image | environment for environment in request.getfixturevalue(platform)]
     known = {field.metadata["variable"] for field in fields(config.NodeConfig)} | CLIENT_VARIABLES
     assert {name for node in nodes for name in node} <= known
     settings = [config.load({}, node, None).config for node in nodes]
@@ -82,15 +84,15 @@ def test_three_nodes_take_their_settings_and_name_each_other(where, image, reque
         assert node.advertise == f"{host}:50051"
 
 
-@pytest.mark.parametrize("where", ["compose", "kubernetes"])
-def test_the_command_in_the_file_makes_the_certificates_of_its_nodes(
-    where, image, request, secure, stateful_set
+@pytest.mark.parametrize("platform", ["compose", "kubernetes"])
+def test_documented_command_creates_the_node_certificates(
+    platform, image, request, secure, stateful_set
 ):
-    made = secure(f"{where}.yaml")
-    for node in request.getfixturevalue(where):
+    directory = secure(f"{platform}.yaml")
+    for node in request.getfixturevalue(platform):
         settings = config.load({}, image | node, None).config
         assert Path(settings.secure).name == settings.name
-        commands.certificates(replace(settings, secure=str(made / settings.name)))
+        commands.certificates(replace(settings, secure=str(directory / settings.name)))
     volumes = {volume["name"]: volume for volume in stateful_set["template"]["spec"]["volumes"]}
     mounted = {
         item["path"]
@@ -101,7 +103,7 @@ def test_the_command_in_the_file_makes_the_certificates_of_its_nodes(
     assert mounted == {f"statehouse-{number}/{file}" for number in range(3) for file in files}
 
 
-def test_no_probe_ends_a_node_that_waits_for_others(stateful_set, kubernetes):
+def test_probes_do_not_restart_a_node_waiting_for_quorum(stateful_set, kubernetes):
     container = stateful_set["template"]["spec"]["containers"][0]
     assert "livenessProbe" not in container
     probe = container["readinessProbe"]["httpGet"]

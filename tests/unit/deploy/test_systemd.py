@@ -1,4 +1,4 @@
-"""The units that ship are valid and hardened, and no backup goes before there is a new one."""
+"""The systemd units are valid and hardened, and old backups are deleted only after a good one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
 EXPOSURE_MAX = 30
-"""Of 100, as `systemd-analyze security` counts; a service without any hardening has 96."""
+"""On the scale of `systemd-analyze security`, up to 100. An unhardened service scores 96."""
 
 DAY_S = 24 * 60 * 60
 
@@ -20,7 +20,7 @@ DAY_S = 24 * 60 * 60
 @pytest.fixture
 def analyze():
     if shutil.which("systemd-analyze") is None:
-        why = "systemd-analyze is not here: install systemd"
+        why = "systemd-analyze was not found: install systemd"
         (pytest.fail if os.environ.get("CI") else pytest.skip)(why)
 
     def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
@@ -32,7 +32,7 @@ def analyze():
 
 
 def test_the_units_are_valid(analyze, tmp_path):
-    """With programs where the units expect them."""
+    # systemd-analyze requires the executables to exist.
     for program in ("statehoused", "statehouse-backup"):
         (tmp_path / program).symlink_to("/bin/true")
     for unit in [*UNITS.glob("*.service"), *UNITS.glob("*.timer")]:
@@ -40,16 +40,16 @@ def test_the_units_are_valid(analyze, tmp_path):
         (tmp_path / unit.name).write_text(text)
     units = [*tmp_path.glob("*.service"), *tmp_path.glob("*.timer")]
     assert len(units) == 3
-    ended = analyze("verify", "--man=no", *units)
-    complaints = [line for line in ended.stderr.splitlines() if str(tmp_path) in line]
-    assert (ended.returncode, complaints) == (0, []), ended.stderr
+    result = analyze("verify", "--man=no", *units)
+    errors = [line for line in result.stderr.splitlines() if str(tmp_path) in line]
+    assert (result.returncode, errors) == (0, []), result.stderr
 
 
 @pytest.mark.parametrize("unit", ["statehoused.service", "statehouse-backup.service"])
 def test_the_services_are_hardened(analyze, unit):
     threshold = f"--threshold={EXPOSURE_MAX}"
-    ended = analyze("security", "--offline=yes", "--no-pager", threshold, UNITS / unit)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    result = analyze("security", "--offline=yes", "--no-pager", threshold, UNITS / unit)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.fixture
@@ -69,20 +69,20 @@ def backup(tmp_path, monkeypatch):
             f'[ $step != "{failing}" ] || exit 1\n[ $step = verify ] || touch "$2"\n'
         )
         program.chmod(0o755)
-        ended = subprocess.run([UNITS / "statehouse-backup", tmp_path, "14"], timeout=60)
-        return ended.returncode, len(list(tmp_path.glob("*.backup"))), old.exists()
+        result = subprocess.run([UNITS / "statehouse-backup", tmp_path, "14"], timeout=60)
+        return result.returncode, len(list(tmp_path.glob("*.backup"))), old.exists()
 
     return backup
 
 
-def test_a_good_backup_replaces_what_is_too_old(backup):
+def test_verified_backup_deletes_old_backups(backup):
     assert backup() == (0, 1, False)
 
 
-def test_without_a_good_backup_the_old_ones_stay(backup):
+def test_failed_backup_keeps_old_backups(backup):
     assert backup(failing="create") == (1, 1, True)
     assert backup(failing="verify") == (1, 2, True)
 
 
-def test_who_starts_it_again_on_the_same_day_gets_a_new_backup(backup):
+def test_second_run_on_the_same_day_creates_another_backup(backup):
     assert [backup(), backup()] == [(0, 1, False), (0, 2, False)]

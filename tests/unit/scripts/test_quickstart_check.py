@@ -1,4 +1,4 @@
-"""The quickstart's comparison of promise and history: it must be able to fail."""
+"""The quickstart's checks detect a history that differs from the acknowledged commits."""
 
 from __future__ import annotations
 
@@ -26,43 +26,43 @@ def _event(commit_ts, **versions):
 
 
 EVENTS = [_event(1, a=1, b=1), _event(2, a=2), _event(3, b=2)]
-PROMISED = {1: {"a": 1, "b": 1}, 2: {"a": 2}, 3: {"b": 2}}
+ACKNOWLEDGED = {1: {"a": 1, "b": 1}, 2: {"a": 2}, 3: {"b": 2}}
 
 
-def test_a_history_that_is_what_was_promised_passes(quickstart):
-    quickstart.check(EVENTS, PROMISED)
+def test_matching_history_passes(quickstart):
+    quickstart.check(EVENTS, ACKNOWLEDGED)
 
 
 @pytest.mark.parametrize(
-    ("events", "promised", "told"),
+    ("events", "acknowledged", "message"),
     [
-        (EVENTS[:2], PROMISED, "lost"),
-        (EVENTS, {1: PROMISED[1], 2: PROMISED[2]}, "nobody asked for"),
-        ([EVENTS[0], EVENTS[2]], {1: PROMISED[1], 3: PROMISED[3]}, "are not 1, 2, 3"),
-        ([EVENTS[0], EVENTS[0]], {1: PROMISED[1]}, "are not 1, 2, 3"),
-        (EVENTS, {**PROMISED, 2: {"a": 3}}, "not as they were acknowledged"),
-        ([_event(1, a=1), _event(2, a=1)], {1: {"a": 1}, 2: {"a": 1}}, "out of turn"),
-        ([_event(1, a=1), _event(2, a=3)], {1: {"a": 1}, 2: {"a": 3}}, "out of turn"),
+        (EVENTS[:2], ACKNOWLEDGED, "lost"),
+        (EVENTS, {1: ACKNOWLEDGED[1], 2: ACKNOWLEDGED[2]}, "unexpected commits"),
+        ([EVENTS[0], EVENTS[2]], {1: ACKNOWLEDGED[1], 3: ACKNOWLEDGED[3]}, "are not 1, 2, 3"),
+        ([EVENTS[0], EVENTS[0]], {1: ACKNOWLEDGED[1]}, "are not 1, 2, 3"),
+        (EVENTS, {**ACKNOWLEDGED, 2: {"a": 3}}, "differ from their acknowledgements"),
+        ([_event(1, a=1), _event(2, a=1)], {1: {"a": 1}, 2: {"a": 1}}, "out of sequence"),
+        ([_event(1, a=1), _event(2, a=3)], {1: {"a": 1}, 2: {"a": 3}}, "out of sequence"),
     ],
 )
-def test_any_difference_fails_and_is_named(quickstart, events, promised, told):
-    with pytest.raises(quickstart.Failed, match=told):
-        quickstart.check(events, promised)
+def test_each_difference_is_reported(quickstart, events, acknowledged, message):
+    with pytest.raises(quickstart.StepError, match=message):
+        quickstart.check(events, acknowledged)
 
 
-def test_nodes_that_differ_fail(quickstart, monkeypatch):
+def test_diverged_nodes_fail(quickstart, monkeypatch):
     monkeypatch.setattr(quickstart, "CATCH_UP_TIMEOUT_S", 0)
     same = json.dumps({"nodes": [{"commit_ts": 3, "chain_head": "aa"}] * 3})
     cases = [same.replace("aa", "bb", 1), same.replace("3", "2", 1), '{"nodes": []}']
 
     class Stub:
-        def __init__(self, told):
-            self.told = told
+        def __init__(self, output):
+            self.output = output
 
         def ctl(self, *_):
-            return self.told
+            return self.output
 
     quickstart.check_nodes(Stub(same), 3)
-    for told in cases:
-        with pytest.raises(quickstart.Failed, match="differ"):
-            quickstart.check_nodes(Stub(told), 3)
+    for output in cases:
+        with pytest.raises(quickstart.StepError, match="differ"):
+            quickstart.check_nodes(Stub(output), 3)

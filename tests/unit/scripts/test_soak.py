@@ -1,4 +1,4 @@
-"""The soak's bookkeeping: rounds until the time is over, every figure told, too little is red."""
+"""The bookkeeping of scripts/soak: time budgets, reports and minimum coverage."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def soak(monkeypatch):
     return module
 
 
-def test_the_shares_are_those_of_the_parts_and_the_whole(soak):
+def test_every_part_has_a_time_share_and_minimum_rates(soak):
     assert set(soak.SHARES) == set(soak.PARTS) == set(soak.A_MINUTE_MIN)
     assert sum(soak.SHARES.values()) == pytest.approx(1.0)
 
 
-def test_a_part_goes_on_until_its_time_is_over(soak, tmp_path):
+def test_part_repeats_until_its_time_is_up(soak, tmp_path):
     def one_round(part, folder, seconds, draw):
         part.figures["points"] += 10
 
@@ -40,7 +40,7 @@ def test_a_part_goes_on_until_its_time_is_over(soak, tmp_path):
     assert soak.too_little("crash points", part) == []
 
 
-def test_a_part_ends_with_the_first_violation(soak, tmp_path):
+def test_part_stops_at_the_first_violation(soak, tmp_path):
     def one_round(part, folder, seconds, draw):
         part.violations.append("an acknowledged write is lost")
 
@@ -66,25 +66,25 @@ def test_a_failed_randomized_test_is_reported_with_its_seed(soak, tmp_path, monk
     assert part.violations[0].startswith(f"reproduce: TEST_SEED={seeds[0]} python -m pytest")
 
 
-def test_doing_too_little_is_red(soak):
+def test_low_coverage_is_a_violation(soak):
     part = soak.Part(minutes=10, figures=soak.Counter(faults=39, operations=100_000))
     assert soak.too_little("chaos", part) == ["too little: 39 faults in 10 minutes of chaos"]
 
 
-def test_the_line_of_the_simulation_is_understood(soak):
-    told = soak.SIMULATED.search(
+def test_simulation_summary_is_parsed(soak):
+    text = soak.SIMULATED.search(
         "7 seeds, 0.06 virtual hours (18 x real time), 12142 operations (2767 writes acknowledged, "
         "1775 reads), 807 faults, 1 violations"
     )
-    assert told.groups() == ("7", "0.06", "12142", "807")
+    assert text.groups() == ("7", "0.06", "12142", "807")
 
 
-def test_the_text_has_every_figure(soak):
+def test_text_report_includes_all_counts(soak):
     part = soak.Part(minutes=2, rounds=3, figures=soak.Counter(faults=41), seeds=["7 on 3"])
     part.faults["pause"] = 17
     part.note_worst("longest silence in seconds", 2.5)
     part.note_worst("longest silence in seconds", 1.5)
-    told = soak.text_of(soak.report_of({"chaos": part}, 5))
+    text = soak.text_of(soak.report_of({"chaos": part}, 5))
     for figure in ("no violations", "41 faults", "17 x pause", "2.5 longest silence", "7 on 3"):
-        assert figure in told
-    assert "pysyncobj 0.3.17" in told
+        assert figure in text
+    assert "pysyncobj 0.3.17" in text
