@@ -64,6 +64,7 @@ def _costs(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, l
         try:
             started = starting.start(cluster)
             latencies.append(client_latency.measure(cluster.node(1).client_address))
+            violations += bounds.cli(starting.cli_cpu_s(cluster.node(1).client_address))
         finally:
             cluster.stop()
         violations += bounds.start(started)

@@ -11,6 +11,7 @@ from scripts.growth.trimming import TrimImpact
 
 COST_FACTOR_MAX = 1.5
 START_S_MAX = 5.0
+CLI_CPU_S_MAX = 0.8
 IDLE_MEMORY_MIB_MAX = 250.0
 SLOWED_MAX = 0.30
 JOIN_MEGABYTES_PER_SECOND_MIN = 50.0
@@ -31,6 +32,11 @@ def start(result: Start) -> Iterator[str]:
         yield f"the start took {result.seconds:.1f} s, more than {START_S_MAX}"
     if result.memory_mib > IDLE_MEMORY_MIB_MAX:
         yield f"the idle node uses {result.memory_mib:.0f} MiB, more than {IDLE_MEMORY_MIB_MAX:.0f}"
+
+
+def cli(cpu_s: float) -> Iterator[str]:
+    if cpu_s > CLI_CPU_S_MAX:
+        yield f"statehousectl used {cpu_s:.2f} s of CPU time, more than {CLI_CPU_S_MAX}"
 
 
 def slowdown(result: ReplayImpact | BackupImpact | TrimImpact) -> float:

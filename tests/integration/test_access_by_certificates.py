@@ -1,4 +1,4 @@
-"""Users with certificates have rights by their names, and stolen certificates end."""
+"""Mutual TLS: users are identified by their certificates, which can be revoked."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def secure(tmp_path_factory):
         yield cluster
 
 
-def test_a_cluster_asks_nobody_before_the_first_rule_and_everybody_after_it(secure):
+def test_permissions_are_enforced_once_the_first_user_exists(secure):
     with secure.client() as admin, secure.client("ada") as ada, secure.client("bob") as bob:
         ada.put("scout", "k", {"n": 1})
-        # Or she would have locked herself out.
+        # Otherwise ada would lock herself out.
         with pytest.raises(InvalidRequestError, match="access user ada --role admin"):
             ada.set_user("bob", ["admin"])
         admin.set_user("admin", ["admin"])
@@ -47,22 +47,22 @@ def test_a_cluster_asks_nobody_before_the_first_rule_and_everybody_after_it(secu
             bob.get("scout", "k")
 
 
-def test_only_nodes_speak_for_others(secure):
+def test_only_nodes_may_act_on_behalf_of_a_user(secure):
     with secure.client() as admin:
         admin.set_user("admin", ["admin"])
         admin.set_user("bob", ["reader"])
     for node in secure.nodes:
-        told = ("statehouse-user", "admin")
-        error = secure.call(node, STATE_SERVICE, "Get", told, user="bob", **KEY)
+        header = ("statehouse-user", "admin")
+        error = secure.call(node, STATE_SERVICE, "Get", header, user="bob", **KEY)
         assert error.code() is grpc.StatusCode.UNAUTHENTICATED
         assert "bob is no node" in error.details()
-        # A follower asks the leader on behalf of the user.
+        # A follower forwards the call to the leader on behalf of the user.
         assert secure.call(node, V1_SERVICE, "GetState", user="bob", **KEY).value["n"] == 1
         error = secure.call(node, V1_SERVICE, "GetState", user="eve", **KEY)
         assert error.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_a_banned_certificate_ends_on_open_connections(secure):
+def test_revoked_certificate_is_rejected_on_open_connections(secure):
     with secure.client() as admin, secure.client("eve") as eve:
         admin.set_user("admin", ["admin"])
         admin.set_user("eve", ["writer"])
@@ -71,35 +71,35 @@ def test_a_banned_certificate_ends_on_open_connections(secure):
         with pytest.raises(NotAuthenticatedError, match="banned"):
             eve.get("scout", "stolen")
 
-        def away():
+        def disconnected():
             members = admin.cluster_status(leader.client_address).members
-            return {one.name for one in members if not one.connected}
+            return {member.name for member in members if not member.connected}
 
         name = admin.cluster_status().leader_name
         leader = next(node for node in secure.nodes if node.name == name)
-        thief = next(node for node in secure.nodes if node.name != name)
-        file = secure.folder / "secure" / thief.name / "node.crt"
+        compromised = next(node for node in secure.nodes if node.name != name)
+        file = secure.folder / "secure" / compromised.name / "node.crt"
         admin.ban(certificates.serial_of(file.read_bytes()))
-        eventually(lambda: away() == {thief.name})
+        eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
         assert len(admin.access().banned) == 2
         admin.ban(certificates.serial_of(file.read_bytes()), lift=True)
-        eventually(lambda: not away())
-        # Of an old copy nobody may know the number.
-        begin = certificates.owner_and_begin_of(file.read_bytes())[1]
-        owner = f"node/{thief.name}"
-        admin.ban_earlier(owner, begin + timedelta(seconds=1))
-        eventually(lambda: away() == {thief.name})
-        admin.ban_earlier(owner, begin)
-        eventually(lambda: not away())
+        eventually(lambda: not disconnected())
+        # The serial number of an old certificate may be unknown.
+        valid_from = certificates.owner_and_begin_of(file.read_bytes())[1]
+        owner = f"node/{compromised.name}"
+        admin.ban_earlier(owner, valid_from + timedelta(seconds=1))
+        eventually(lambda: disconnected() == {compromised.name})
+        admin.ban_earlier(owner, valid_from)
+        eventually(lambda: not disconnected())
 
 
-def test_a_companys_own_names_tell_nodes_from_users(tmp_path, monkeypatch):
+def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "OWNER", "spiffe://corp/")
     names = "--names", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
         cluster.ca.make_user("ada")
-        # Of the same authority, but what it says is a name elsewhere only.
+        # Signed by the same CA, but the name matches neither pattern.
         monkeypatch.setattr(certificates, "OWNER", "statehouse://")
         cluster.ca.make_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
@@ -112,13 +112,13 @@ def test_a_companys_own_names_tell_nodes_from_users(tmp_path, monkeypatch):
                 ada.put("scout", "k", 2)
             with pytest.raises(NotAuthenticatedError, match="names no user"):
                 eve.get("scout", "k")
-            begin = datetime.now(UTC)
-            admin.ban_earlier("user/ada", begin)
+            valid_from = datetime.now(UTC)
+            admin.ban_earlier("user/ada", valid_from)
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 ada.get("scout", "k")
 
 
-def test_earlier_certificates_of_a_user_end_by_the_one_that_followed_them(secure):
+def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
     with secure.client() as admin:
         admin.set_user("admin", ["admin"])
         admin.set_user("carl", ["writer"])
@@ -128,13 +128,15 @@ def test_earlier_certificates_of_a_user_end_by_the_one_that_followed_them(secure
             thief.put("scout", "stolen", 1)
             later = datetime.now(UTC) + timedelta(seconds=1)
             Authority(secure.folder / "secure", later, 90).make_user("carl")
-            now = secure.credentials("carl")["certificate"].encode()
-            admin.ban_earlier(*certificates.owner_and_begin_of(now))
+            certificate = secure.credentials("carl")["certificate"].encode()
+            admin.ban_earlier(*certificates.owner_and_begin_of(certificate))
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 thief.get("scout", "stolen")
             with secure.client("carl") as carl:
                 assert carl.get("scout", "stolen") == 1
-        (ban,) = [one for one in admin.access().banned_earlier if one.owner == "user/carl"]
-        assert str(ban).startswith("certificates of user/carl from before 20")
+        (revocation,) = [
+            entry for entry in admin.access().banned_earlier if entry.owner == "user/carl"
+        ]
+        assert str(revocation).startswith("certificates of user/carl from before 20")
         admin.ban_earlier("user/carl", datetime.now(UTC), lift=True)
-        assert "user/carl" not in [one.owner for one in admin.access().banned_earlier]
+        assert "user/carl" not in [entry.owner for entry in admin.access().banned_earlier]

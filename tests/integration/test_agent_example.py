@@ -1,4 +1,4 @@
-"""The example agent: whatever dies, every step is remembered once and the answer comes."""
+"""The example agent survives crashes: it records every step once and reaches its answer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUESTION = "How many lines of Python?"
 
 
 class Example:
-    """Runs the agent on a small folder."""
+    """Runs the agent on a small directory."""
 
     def __init__(self, cluster, agent_id, tmp_path):
         self.folder = tmp_path / "repository"
@@ -33,13 +33,13 @@ class Example:
             "AGENT_ID": agent_id,
         }
 
-    def command(self, *words):
-        where = ["--folder", str(self.folder), "--reports", str(self.reports)]
-        return [sys.executable, str(AGENT), *words, *where]
+    def command(self, *arguments):
+        paths = ["--folder", str(self.folder), "--reports", str(self.reports)]
+        return [sys.executable, str(AGENT), *arguments, *paths]
 
-    def run(self, *words, stdin=""):
+    def run(self, *arguments, stdin=""):
         return subprocess.run(
-            self.command(*words),
+            self.command(*arguments),
             env=self.environment,
             input=stdin,
             capture_output=True,
@@ -48,10 +48,13 @@ class Example:
             timeout=120,
         )
 
-    def killed_after(self, commits, *words):
-        """Runs until so many commits are acknowledged, then SIGKILL; whether it came so far."""
+    def killed_after(self, commits, *arguments):
+        """Send SIGKILL after `commits` commits; return False if the agent exited first."""
         with subprocess.Popen(
-            self.command(*words, "--json"), env=self.environment, stdout=subprocess.PIPE, text=True
+            self.command(*arguments, "--json"),
+            env=self.environment,
+            stdout=subprocess.PIPE,
+            text=True,
         ) as agent:
             for _ in range(commits):
                 if not agent.stdout.readline():
@@ -70,10 +73,10 @@ def _history(cluster, agent_id):
         return list(client.replay(agent_id))
 
 
-def test_a_question_is_answered_and_every_step_is_in_the_history(cluster, agent_id, example):
-    answered = example.run("ask", QUESTION)
-    assert answered.returncode == 0, answered.stderr
-    assert "3 lines in 2 .py files" in answered.stdout
+def test_question_is_answered_and_every_step_is_recorded(cluster, agent_id, example):
+    result = example.run("ask", QUESTION)
+    assert result.returncode == 0, result.stderr
+    assert "3 lines in 2 .py files" in result.stdout
     assert "3 lines" in next(example.reports.iterdir()).read_text()
     keys = [
         op.key.split("/")[0] for event in _history(cluster, agent_id) for op in event.operations
@@ -85,16 +88,14 @@ def test_a_question_is_answered_and_every_step_is_in_the_history(cluster, agent_
 
 
 @pytest.mark.slow
-def test_killed_after_each_commit_in_turn_it_ends_with_each_step_done_once(
-    cluster, agent_id, example
-):
+def test_every_step_runs_once_when_killed_after_each_commit(cluster, agent_id, example):
     assert example.killed_after(1, "ask", QUESTION)
-    # Each life gets one commit further; some more than one, for the kill comes a little late.
+    # Each run makes at least one commit, or more if the signal arrives late.
     while example.killed_after(1, "resume"):
         pass
-    ended = example.run("resume")
-    assert ended.returncode == 0, ended.stderr
-    assert "3 lines in 2 .py files" in ended.stdout
+    result = example.run("resume")
+    assert result.returncode == 0, result.stderr
+    assert "3 lines in 2 .py files" in result.stdout
     versions = {}
     for event in _history(cluster, agent_id):
         for op in event.operations:
@@ -119,35 +120,37 @@ def test_two_agents_on_one_session_share_the_steps(cluster, agent_id, example):
         )
         for _ in range(2)
     ]
-    ends = [(agent.communicate(timeout=120), agent.returncode) for agent in agents]
-    for (out, err), code in ends:
+    results = [(agent.communicate(timeout=120), agent.returncode) for agent in agents]
+    for (out, err), code in results:
         assert code == 0, err
         assert "3 lines in 2 .py files" in out
-    done = [op for event in _history(cluster, agent_id) for op in event.operations]
-    assert {op.version for op in done if op.key.startswith("tool/")} == {1}
+    operations = [op for event in _history(cluster, agent_id) for op in event.operations]
+    assert {op.version for op in operations if op.key.startswith("tool/")} == {1}
 
 
-def test_the_prompt_takes_the_same_commands(cluster, agent_id, example):
-    talked = example.run(stdin=f"ask {QUESTION}\nnonsense\nreset\nresume\nquit\n")
-    assert talked.returncode == 0
-    assert "3 lines in 2 .py files" in talked.stdout
-    assert "is no command" in talked.stderr
-    assert "the history stays" in talked.stdout
-    assert "Nothing was asked yet" in talked.stdout
+def test_interactive_prompt_accepts_the_same_commands(cluster, agent_id, example):
+    result = example.run(stdin=f"ask {QUESTION}\nnonsense\nreset\nresume\nquit\n")
+    assert result.returncode == 0
+    assert "3 lines in 2 .py files" in result.stdout
+    assert "is no command" in result.stderr
+    assert "the history stays" in result.stdout
+    assert "Nothing was asked yet" in result.stdout
     with Statehouse(url=cluster.endpoints) as client:
         assert client.list_keys(agent_id) == []
     assert _history(cluster, agent_id)
 
 
-def test_json_mode_tells_each_commit(cluster, agent_id, example):
-    told = [json.loads(line) for line in example.run("ask", QUESTION, "--json").stdout.splitlines()]
+def test_json_mode_prints_each_commit(cluster, agent_id, example):
+    lines = [
+        json.loads(line) for line in example.run("ask", QUESTION, "--json").stdout.splitlines()
+    ]
     history = _history(cluster, agent_id)
-    assert [line["commit_ts"] for line in told] == [event.commit_ts for event in history]
+    assert [line["commit_ts"] for line in lines] == [event.commit_ts for event in history]
 
 
-def test_no_cluster_is_one_sentence(example):
+def test_unreachable_cluster_gives_an_error_without_traceback(example):
     example.environment |= {"STATEHOUSE_URL": "127.0.0.1:1", "STATEHOUSE_TIMEOUT": "1"}
-    ended = example.run("ask", QUESTION)
-    assert ended.returncode == 1
-    assert ended.stderr.startswith("agent: ")
-    assert "Traceback" not in ended.stderr
+    result = example.run("ask", QUESTION)
+    assert result.returncode == 1
+    assert result.stderr.startswith("agent: ")
+    assert "Traceback" not in result.stderr

@@ -1,4 +1,4 @@
-"""Hundreds of tasks of one asyncio client on real nodes: nothing lost, doubled or mixed up."""
+"""Hundreds of tasks share one asyncio client; no call is lost, duplicated or misrouted."""
 
 from __future__ import annotations
 
@@ -34,56 +34,56 @@ async def put(client: AsyncStatehouse, agent_id: str, key: str, value: object) -
 
 
 async def until(condition: Callable[[], T], *, timeout_s: float, what: str) -> T:
-    """The first true answer."""
+    """Return the first truthy result of `condition`."""
     try:
         async with asyncio.timeout(timeout_s):
-            while not (answer := condition()):
+            while not (value := condition()):
                 await asyncio.sleep(0.02)
-            return answer
+            return value
     except TimeoutError:
-        raise AssertionError(f"{what} did not come within {timeout_s:g} s") from None
+        raise AssertionError(f"{what} did not happen within {timeout_s:g} s") from None
 
 
-def with_a_client(
+def run_scenario(
     cluster: LocalCluster, scenario: Callable[[AsyncStatehouse], Coroutine[None, None, None]]
 ) -> None:
-    """Runs the scenario; afterwards no task is left on its loop."""
+    """Run the scenario and check that it leaks no tasks."""
 
-    async def whole() -> None:
+    async def main() -> None:
         async with AsyncStatehouse(cluster.endpoints, timeout=60) as client:
             await scenario(client)
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        if others:
-            _, others = await asyncio.wait(others, timeout=60)
-        assert not others
+        leaked = asyncio.all_tasks() - {asyncio.current_task()}
+        if leaked:
+            _, leaked = await asyncio.wait(leaked, timeout=60)
+        assert not leaked
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
-def test_each_of_many_tasks_gets_its_own_answers(cluster: LocalCluster, agent_id: str) -> None:
+def test_each_task_gets_its_own_responses(cluster: LocalCluster, agent_id: str) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
         async def work(number: int) -> list[int]:
             seen = []
             for turn in range(5):
                 at = await put(client, agent_id, f"k{number}", [number, turn])
-                found = await client.get_state(agent_id, f"k{number}")
-                assert (found.value, found.version, found.commit_ts) == (
+                record = await client.get_state(agent_id, f"k{number}")
+                assert (record.value, record.version, record.commit_ts) == (
                     [number, turn],
                     turn + 1,
                     at,
                 )
-                assert found.served_at >= at
+                assert record.served_at >= at
                 seen.append(at)
             return seen
 
         seen = await asyncio.gather(*[work(number) for number in range(256)])
-        committed = [at for one in seen for at in one]
+        committed = [at for timestamps in seen for at in timestamps]
         assert len(set(committed)) == 256 * 5
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
-def test_a_conflict_and_a_refusal_among_others_are_their_own(
+def test_errors_affect_only_the_failing_calls_of_a_batch(
     cluster: LocalCluster, agent_id: str
 ) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
@@ -94,26 +94,26 @@ def test_a_conflict_and_a_refusal_among_others_are_their_own(
                 async with client.begin_transaction() as tx:
                     tx.write(agent_id, "taken", 2, if_absent=True)
             if number == 8:
-                # Only the node has this limit, so it is the node that refuses.
+                # Only the server enforces this limit.
                 async with client.begin_transaction(reason="x" * 20_000) as tx:
                     tx.write(agent_id, "large", 2)
             return await put(client, agent_id, f"k{number}", number)
 
-        works = [work(number) for number in range(TASKS)]
-        outcomes = await asyncio.gather(*works, return_exceptions=True)
-        conflict, refused = outcomes[7:9]
+        tasks = [work(number) for number in range(TASKS)]
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        conflict, rejected = outcomes[7:9]
         assert isinstance(conflict, ConflictError)
         assert conflict.conflicts[0].key == "taken"
-        assert isinstance(refused, TransactionError)
-        assert isinstance(refused.cause, TooLargeError)
+        assert isinstance(rejected, TransactionError)
+        assert isinstance(rejected.cause, TooLargeError)
         others = [outcome for number, outcome in enumerate(outcomes) if number not in (7, 8)]
         assert all(isinstance(outcome, int) for outcome in others), others
         assert len(await client.list_keys(agent_id)) == TASKS - 2 + 1
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
-def test_large_values_travel_beside_small_ones(cluster: LocalCluster, agent_id: str) -> None:
+def test_large_and_small_values_are_sent_concurrently(cluster: LocalCluster, agent_id: str) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
         async def work(number: int) -> bool:
             value = bytes([number]) * (900_000 if number % 16 == 0 else 10)
@@ -123,10 +123,10 @@ def test_large_values_travel_beside_small_ones(cluster: LocalCluster, agent_id: 
         outcomes = await asyncio.gather(*[work(number) for number in range(TASKS)])
         assert outcomes == [True] * TASKS
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
-def test_more_calls_than_a_node_takes_at_once_are_all_answered(
+def test_calls_beyond_the_servers_concurrency_limit_all_complete(
     cluster: LocalCluster, agent_id: str
 ) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
@@ -134,10 +134,10 @@ def test_more_calls_than_a_node_takes_at_once_are_all_answered(
         reads = [client.get_state(agent_id, "k") for _ in range(3000)]
         assert {result.value for result in await asyncio.gather(*reads)} == {1}
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
-def test_counters_of_many_tasks_add_up(cluster: LocalCluster, agent_id: str) -> None:
+def test_concurrent_increments_are_not_lost(cluster: LocalCluster, agent_id: str) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
         async def add(tx):
             tx.write(agent_id, "n", ((await tx.get(agent_id, "n")).value or 0) + 1)
@@ -147,64 +147,67 @@ def test_counters_of_many_tasks_add_up(cluster: LocalCluster, agent_id: str) -> 
                 await client.transact(add, attempts=300, timeout=60)
 
         await asyncio.gather(*[work() for _ in range(8)])
-        found = await client.get_state(agent_id, "n")
-        assert (found.value, found.version) == (80, 80)
+        record = await client.get_state(agent_id, "n")
+        assert (record.value, record.version) == (80, 80)
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
 class Writers:
-    """Tasks that each write 1, 2, 3, ... to a key of their own until stopped.
+    """Tasks that each write 1, 2, 3, ... to their own key until stopped.
 
-    `cancels`: how likely a commit is cancelled on its way; it is then asked for at the end.
+    A commit is cancelled in flight with `cancel_probability`, and retried by `stop`.
     """
 
-    def __init__(self, client: AsyncStatehouse, count: int, cancels: float = 0.0) -> None:
+    def __init__(
+        self, client: AsyncStatehouse, count: int, cancel_probability: float = 0.0
+    ) -> None:
         self.outcomes = {f"writer-{number}": WriterOutcomes() for number in range(count)}
         self.in_doubt = []
         self._client = client
-        self._cancels = cancels
-        self._draw = random.Random(7)
+        self._cancel_probability = cancel_probability
+        self._rng = random.Random(7)
         self._stopped = False
         self._tasks = [
-            asyncio.create_task(self._write(key, notes)) for key, notes in self.outcomes.items()
+            asyncio.create_task(self._write(key, outcomes))
+            for key, outcomes in self.outcomes.items()
         ]
 
     async def stop(self) -> None:
-        """Lets each writer end its write, then asks for what is in doubt."""
+        """Stop the writers after their current write, then retry the in-doubt commits."""
         self._stopped = True
         await asyncio.gather(*self._tasks)
-        for tx, value, notes in self.in_doubt:
-            notes.acknowledged[value] = await tx.commit()
+        for tx, value, outcomes in self.in_doubt:
+            outcomes.acknowledged[value] = await tx.commit()
 
     @property
     def acknowledged_count(self) -> int:
-        return sum(len(notes.acknowledged) for notes in self.outcomes.values())
+        return sum(len(outcomes.acknowledged) for outcomes in self.outcomes.values())
 
-    async def _write(self, key: str, notes: WriterOutcomes) -> None:
+    async def _write(self, key: str, outcomes: WriterOutcomes) -> None:
         value = 0
         while not self._stopped:
             value += 1
             tx = self._client.begin_transaction()
             tx.write(AGENT, key, {"value": value})
             try:
-                notes.acknowledged[value] = await self._commit(tx)
+                outcomes.acknowledged[value] = await self._commit(tx)
             except asyncio.CancelledError:
-                self.in_doubt.append((tx, value, notes))
+                self.in_doubt.append((tx, value, outcomes))
             except OutcomeUnknownError:
-                notes.unknown.add(value)
+                outcomes.unknown.add(value)
             except StatehouseError:
-                notes.rejected.add(value)
+                outcomes.rejected.add(value)
 
     async def _commit(self, tx) -> int:
         committing = asyncio.create_task(tx.commit())
-        if self._draw.random() < self._cancels:
-            await asyncio.sleep(self._draw.uniform(0, 0.01))
+        if self._rng.random() < self._cancel_probability:
+            await asyncio.sleep(self._rng.uniform(0, 0.01))
             committing.cancel()
         return await committing
 
 
-def test_the_leaders_death_loses_and_doubles_nothing(fresh_cluster: StartCluster) -> None:
+def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
 
     async def scenario(client: AsyncStatehouse) -> None:
@@ -221,20 +224,20 @@ def test_the_leaders_death_loses_and_doubles_nothing(fresh_cluster: StartCluster
                 cluster.kill(leader)
                 cluster.spawn(leader)
         await writers.stop()
-        refused = {value for notes in writers.outcomes.values() for value in notes.rejected}
-        assert refused == set()
+        rejected = {value for outcomes in writers.outcomes.values() for value in outcomes.rejected}
+        assert rejected == set()
         check(cluster, writers)
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
-def test_cancelled_commits_are_there_once_when_they_are_asked_for(
+def test_retried_cancelled_commits_are_applied_exactly_once(
     fresh_cluster: StartCluster,
 ) -> None:
     cluster = fresh_cluster(nodes=3)
 
     async def scenario(client: AsyncStatehouse) -> None:
-        writers = Writers(client, TASKS, cancels=0.2)
+        writers = Writers(client, TASKS, cancel_probability=0.2)
         await until(lambda: len(writers.in_doubt) > 100, timeout_s=60, what="100 cancelled commits")
         leader = await until(cluster.leader, timeout_s=60, what="a leader")
         cluster.kill(leader)
@@ -246,7 +249,7 @@ def test_cancelled_commits_are_there_once_when_they_are_asked_for(
         await writers.stop()
         check(cluster, writers)
 
-    with_a_client(cluster, scenario)
+    run_scenario(cluster, scenario)
 
 
 def check(cluster: LocalCluster, writers: Writers) -> None:

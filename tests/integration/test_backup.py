@@ -1,4 +1,4 @@
-"""The pages for operators on growing, on lost nodes and on backups work as they stand there."""
+"""The procedures for scaling out, node replacement, backup and recovery work as documented."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from tests.helpers.waiting import eventually
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
-    made = Machines(tmp_path_factory.mktemp("machines"))
-    yield made
-    made.kill(*made.pids())
+    hosts = Machines(tmp_path_factory.mktemp("machines"))
+    yield hosts
+    hosts.kill(*hosts.pids())
 
 
-def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypatch):
+def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     machines.run_section("From one node to three")
     with machines.client() as client:
         assert client.get_state("scout", "goal").value == "water"
         status = client.cluster_status()
         assert [member.name for member in status.members if member.voter] == ["n1", "n2", "n3"]
         for member in status.members:
-            told = eventually(partial(client.cluster_status, member.client_address))
-            assert told.cluster_id == status.cluster_id
-            # Each has all of the history, also from before it came.
+            member_status = eventually(partial(client.cluster_status, member.client_address))
+            assert member_status.cluster_id == status.cluster_id
+            # Every member has the whole history, including commits from before it joined.
             address = member.client_address
             eventually(lambda address=address: client.cluster_status(address).commit_ts == 1)
 
@@ -46,21 +46,21 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
             client.put("scout", "step", number)
         machines.run_section("Backups")
         after = client.put("scout", "step", "after the backup")
-    # It asks the lost nodes, too, until its time is over.
+    # This client keeps trying the lost nodes until it times out.
     with machines.client(timeout=5) as old:
         before = eventually(old.cluster_status)
         machines.kill(*machines.pids())
         machines.write_config(1, "restored")
         machines.run_section("All nodes are lost")
 
-        def refusal():
-            with pytest.raises(HistoryReplacedError) as refused:
+        def read_error():
+            with pytest.raises(HistoryReplacedError) as raised:
                 old.get_state("scout", "step", at=after)
-            return refused.value
+            return raised.value
 
-        told = eventually(refusal)
-    assert told.restored_from == before.cluster_id
-    assert told.at == after - 1
+        error = eventually(read_error)
+    assert error.restored_from == before.cluster_id
+    assert error.at == after - 1
     with machines.client() as client:
         assert client.get_state("scout", "step").value == 19
         assert len(list(client.history("scout", "step"))) == 20
@@ -72,20 +72,20 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
             assert lease.token.epoch == status.epoch > before.epoch
         assert status.restored_at == after - 1
 
-        # Two of the old nodes come back: they are a majority, and their cluster lives on beside.
+        # Two old nodes return and form a quorum, so the old cluster runs alongside the new one.
         for number, data in ((2, "n2"), (3, "n3-again")):
-            place = machines.nodes[number - 1]
+            node = machines.nodes[number - 1]
             machines.run(
-                f"statehoused --name n{number} --listen {place.client_address} --data {data} --join"
-                f" --peer-listen {place.peer_address}"
+                f"statehoused --name n{number} --listen {node.client_address} --data {data} --join"
+                f" --peer-listen {node.peer_address}"
             )
         with Statehouse(machines.nodes[1].client_address, timeout=60) as other:
             assert other.get_state("scout", "step").value == "after the backup"
             assert other.cluster_status().cluster_id == before.cluster_id
-        # Whichever answers first; and a busy machine may be late.
+        # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
-        places = [place.client_address for place in machines.nodes][::-1]
-        with Statehouse(places, timeout=60) as both:
+        addresses = [node.client_address for node in machines.nodes][::-1]
+        with Statehouse(addresses, timeout=60) as both:
             with pytest.raises(TransactionAbortedError) as aborted:
                 both.put("scout", "step", "in which?")
             assert isinstance(aborted.value.cause, MixedClustersError)
@@ -93,7 +93,7 @@ def test_one_node_grows_loses_one_is_backed_up_and_comes_back(machines, monkeypa
         assert [member.name for member in client.cluster_status().members] == ["n1"]
 
 
-def test_what_is_left_of_a_majority_becomes_a_cluster(machines):
+def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
     machines.kill(*machines.pids()[-2:])
     machines.write_config(2, "n2")
     machines.replacements["/var/lib/statehouse/new"] = "n2-new"

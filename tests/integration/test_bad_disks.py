@@ -1,6 +1,6 @@
-"""Disks that lie or are full: the node refuses or stops in words, and the others go on.
+"""Corrupt and full disks: the affected node reports the problem and the cluster stays available.
 
-How journal and database tell damage is in their unit tests; here it is one member of a cluster.
+Corruption detection itself is covered by the unit tests of the journal and the database.
 """
 
 from __future__ import annotations
@@ -27,30 +27,28 @@ WAIT_S = 60
 MIB = 1024 * 1024
 
 
-def test_a_member_with_damaged_files_stays_out_and_the_others_go_on(fresh_cluster, agent_id):
+def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     member = cluster.node(3)
     with Statehouse(cluster.endpoints) as client:
         values = write_values(client, agent_id)
         cluster.stop_node(3)
-        for damaged in ("journal/*", "state/current.json", "state/*/MANIFEST-*", "identity.json"):
+        for pattern in ("journal/*", "state/current.json", "state/*/MANIFEST-*", "identity.json"):
             logged = len(member.log.read_text())
-            victim, content = flip_a_byte(member.data, damaged)
+            victim, content = flip_a_byte(member.data, pattern)
             cluster.spawn(3)
-            eventually(lambda: member.pid() is None, timeout_s=WAIT_S, what=f"the end by {damaged}")
-            refusal = member.log.read_text()[logged:].partition("statehoused: ")[2]
-            assert str(victim) in refusal or str(victim.parent) in refusal
-            assert "remove this member" in refusal or "Replace this member" in refusal
-            assert victim.read_bytes() == content, "damage was repaired in silence"
-            flip_a_byte(member.data, damaged)
+            eventually(lambda: member.pid() is None, timeout_s=WAIT_S, what=f"the end by {pattern}")
+            message = member.log.read_text()[logged:].partition("statehoused: ")[2]
+            assert str(victim) in message or str(victim.parent) in message
+            assert "remove this member" in message or "Replace this member" in message
+            assert victim.read_bytes() == content, "the corruption was silently repaired"
+            flip_a_byte(member.data, pattern)
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
         client.transact(lambda tx: tx.write(agent_id, "after", 1))
         cluster.restart(3)
 
 
-def test_a_leader_that_meets_damage_while_reading_stops_and_another_answers(
-    fresh_cluster, agent_id
-):
+def test_leader_that_reads_corrupt_data_stops_and_another_node_responds(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     with Statehouse(cluster.endpoints) as client:
         values = write_values(client, agent_id)
@@ -60,13 +58,13 @@ def test_a_leader_that_meets_damage_while_reading_stops_and_another_answers(
         members.transfer_leadership(client, "n3")
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
         eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S)
-        said = cluster.node(3).log.read_text()
-        assert "Fault: this node stops now" in said
-        assert "cannot read the database" in said
+        log = cluster.node(3).log.read_text()
+        assert "Fault: this node stops now" in log
+        assert "cannot read the database" in log
 
 
 def write_values(client, agent_id):
-    """Enough that a table file is mostly values; random, so that they are not packed away."""
+    """Write enough incompressible values to make up most of an SST file."""
     values = {f"k{number:02}": os.urandom(3000).hex() for number in range(40)}
     with client.begin_transaction() as tx:
         for key, value in values.items():
@@ -82,7 +80,7 @@ def write_values(client, agent_id):
 
 
 def flip_a_byte(data, pattern):
-    """Damages the middle of the largest file that fits; returns it and what it holds now."""
+    """Flip the middle byte of the largest matching file; return its path and new content."""
     victim = max(data.glob(pattern), key=lambda path: path.stat().st_size)
     content = bytearray(victim.read_bytes())
     content[len(content) // 2] ^= 0xFF
@@ -90,33 +88,33 @@ def flip_a_byte(data, pattern):
     return victim, content
 
 
-def test_a_full_disk_refuses_writes_lets_reads_go_on_and_recovers(tmp_path, agent_id):
+def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
     with (
         small_disk_node(tmp_path, mib=160) as (address, disk),
         Statehouse(address, timeout=WAIT_S) as client,
     ):
         client.transact(lambda tx: tx.write(agent_id, "k", 1))
         owner = f"{agent_id}-owner"
-        # First below the reserve, so that the node notices, then to the last byte.
+        # First go below the reserve, so that the node notices, then fill the disk completely.
         with client.claim(owner, ttl=4) as claim:
             fill(disk / "filler", shutil.disk_usage(disk).free - 48 * MIB)
-            eventually(lambda: is_refused_for_room(client, agent_id), timeout_s=WAIT_S)
+            eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
             noticed_s = time.monotonic()
             eventually(lambda: claim.renewed_s > noticed_s + claim.ttl, timeout_s=WAIT_S)
         eventually(lambda: not client.leases(owner), timeout_s=WAIT_S)
         fill(disk / "more", 160 * MIB)
         version = client.get_state(agent_id, "k").version
-        eventually(lambda: is_refused_for_room(client, agent_id), timeout_s=WAIT_S)
+        eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
         assert client.get_state(agent_id, "k").version == version
         assert len(list(client.replay(agent_id))) == version
         assert client.health() == "ok"
         for filler in ("filler", "more"):
             (disk / filler).unlink()
-        write_at_last(client, agent_id)
+        write_when_possible(client, agent_id)
         assert client.get_state(agent_id, "k").version == version + 1
 
 
-def test_the_page_for_operators_works_as_it_stands(tmp_path):
+def test_full_disk_guide(tmp_path):
     first, *others = section("A full disk")
     with (
         small_disk_node(tmp_path, mib=128) as (address, disk),
@@ -124,18 +122,18 @@ def test_the_page_for_operators_works_as_it_stands(tmp_path):
     ):
         client.put("scout", "goal", "water")
         fill(disk / "filler", 70 * MIB)
-        eventually(lambda: is_refused_for_room(client, "another"), timeout_s=WAIT_S)
+        eventually(lambda: is_rejected_as_full(client, "another"), timeout_s=WAIT_S)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         environment = {**os.environ, "STATEHOUSE_URL": address, "PATH": path}
-        facts = {"folder": tmp_path, "environment": environment, "replacements": {}}
-        assert markdown.run([first], **facts)
+        options = {"folder": tmp_path, "environment": environment, "replacements": {}}
+        assert markdown.run([first], **options)
         (disk / "filler").unlink()
-        write_at_last(client, "another")
-        assert markdown.run(others, **facts)
+        write_when_possible(client, "another")
+        assert markdown.run(others, **options)
 
 
-def is_refused_for_room(client, agent_id):
-    """Whether a write is; None: an attempt had no answer, so nobody knows what became of it."""
+def is_rejected_as_full(client, agent_id):
+    """Return whether a write is rejected for lack of space, or None if its outcome is unknown."""
     tx = client.begin_transaction()
     tx.write(agent_id, "k", 2)
     try:
@@ -147,8 +145,8 @@ def is_refused_for_room(client, agent_id):
     return False
 
 
-def write_at_last(client, agent_id):
-    """Commits one write as soon as there is room."""
+def write_when_possible(client, agent_id):
+    """Commit one write as soon as there is disk space."""
     tx = client.begin_transaction()
     tx.write(agent_id, "k", 3)
 
@@ -159,11 +157,11 @@ def write_at_last(client, agent_id):
     eventually(commit, timeout_s=WAIT_S)
 
 
-def test_a_start_and_a_stop_on_a_full_disk_say_that_it_is_full(tmp_path, agent_id):
+def test_shutdown_on_a_full_disk_reports_lack_of_space(tmp_path, agent_id):
     with small_disk_node(tmp_path, mib=128) as (address, disk):
         with Statehouse(address, timeout=WAIT_S) as client:
             client.transact(lambda tx: tx.write(agent_id, "k", 1))
         fill(disk / "filler", 128 * MIB)
-    said = (tmp_path / "log").read_text()
-    assert "No space left on device" in said
-    assert "remove this member" not in said
+    log = (tmp_path / "log").read_text()
+    assert "No space left on device" in log
+    assert "remove this member" not in log

@@ -1,7 +1,7 @@
-"""What a cluster is handed that it must not take: by callers, and by strangers on its ports.
+"""Invalid input from clients and on the network ports is rejected without harming the cluster.
 
-Every refusal is a typed error in words, stores nothing, and leaves all nodes as they were: the same
-processes, the same leader, the same term. How single parts refuse is in their own unit tests.
+Every rejection is a typed error with a message, writes nothing, and leaves the processes, the
+leader and the term unchanged.
 """
 
 from __future__ import annotations
@@ -57,23 +57,27 @@ def client(cluster):
 
 @pytest.fixture
 def unharmed(cluster):
-    """After the test: no process died, nobody lost the lead, and the cluster takes writes."""
+    """Check after the test that no node died, the leader is unchanged and writes succeed."""
     with StallDetector(cluster.folder, [node.pid() for node in cluster.nodes]) as detector:
-        pids, lead = eventually(lambda: _facts(cluster), what="all serve one leader")
+        pids, leadership = eventually(lambda: _cluster_state(cluster), what="agreement on a leader")
         yield
-        pids_after, lead_after = eventually(lambda: _facts(cluster), what="all serve one leader")
-        eventually(cluster.takes_writes, what="writes are taken")
+        pids_after, leadership_after = eventually(
+            lambda: _cluster_state(cluster), what="agreement on a leader"
+        )
+        eventually(cluster.takes_writes, what="a successful write")
     assert pids_after == pids
-    assert lead_after == lead or detector.stalled
+    assert leadership_after == leadership or detector.stalled
 
 
-def _facts(cluster):
-    """The processes, and who leads since which term; None while not all nodes agree on that."""
+def _cluster_state(cluster):
+    """Return the PIDs and (term, leader), or None until all nodes agree."""
     reports = cluster.reports()
     if not all(report.serving for report in reports):
         return None
-    leads = {(report.status.term, report.status.leader_name) for report in reports}
-    return ([report.pid for report in reports], leads.pop()) if len(leads) == 1 else None
+    leaderships = {(report.status.term, report.status.leader_name) for report in reports}
+    return (
+        ([report.pid for report in reports], leaderships.pop()) if len(leaderships) == 1 else None
+    )
 
 
 def stored_nothing(client, agent_id):
@@ -82,15 +86,15 @@ def stored_nothing(client, agent_id):
 
 
 def send(address, service, name, payload, timeout_s=WAIT_S):
-    """One call with these very bytes; the answer, or the grpc.RpcError."""
+    """Send a raw payload and return the response or the grpc.RpcError."""
     method = methods(service)[name]
     with grpc.insecure_channel(address) as channel:
         try:
             if method.server_streaming:
                 parts = list(channel.unary_stream(method.path)(payload, timeout=timeout_s))
                 return [method.response.FromString(part) for part in parts]
-            answer = channel.unary_unary(method.path)(payload, timeout=timeout_s)
-            return method.response.FromString(answer)
+            response = channel.unary_unary(method.path)(payload, timeout=timeout_s)
+            return method.response.FromString(response)
         except grpc.RpcError as error:
             return error
 
@@ -102,16 +106,16 @@ def call(address, service, name, /, **fields):
 
 
 def call_leader(cluster, service, name, /, **fields):
-    """As `call`, of whoever leads when it is answered."""
+    """Like `call`, but retried until the current leader responds."""
 
-    def answered():
-        answer = call(leader_of(cluster), service, name, **fields)
-        if isinstance(answer, grpc.RpcError):
-            assert answer.code() is not CODE.UNAVAILABLE
-            assert reason_of(answer) != "REASON_NOT_LEADER"
-        return [answer]
+    def attempt():
+        response = call(leader_of(cluster), service, name, **fields)
+        if isinstance(response, grpc.RpcError):
+            assert response.code() is not CODE.UNAVAILABLE
+            assert reason_of(response) != "REASON_NOT_LEADER"
+        return [response]
 
-    return eventually(answered)[0]
+    return eventually(attempt)[0]
 
 
 def leader_of(cluster):
@@ -119,19 +123,19 @@ def leader_of(cluster):
 
 
 def reason_of(error):
-    told = dict(error.trailing_metadata())["statehouse-error-bin"]
-    return common_pb2.Reason.Name(common_pb2.ErrorDetails.FromString(told).reason)
+    details = dict(error.trailing_metadata())["statehouse-error-bin"]
+    return common_pb2.Reason.Name(common_pb2.ErrorDetails.FromString(details).reason)
 
 
 # -- Through the SDK
 
 BAD_WRITES = {
     "an empty key": ({"key": ""}, InvalidRequestError),
-    "a key that is no text": ({"key": 7}, InvalidRequestError),
+    "a non-string key": ({"key": 7}, InvalidRequestError),
     "a key of too many bytes": ({"key": "ü" * 513}, TooLargeError),
     "a control character": ({"key": "a\x1b[31m"}, InvalidRequestError),
-    "a namespace with one": ({"namespace": "n\n"}, InvalidRequestError),
-    "half a character": ({"key": "\ud800"}, InvalidRequestError),
+    "a control character in the namespace": ({"namespace": "n\n"}, InvalidRequestError),
+    "a lone surrogate": ({"key": "\ud800"}, InvalidRequestError),
     "a zero byte": ({"key": "a\0b"}, InvalidRequestError),
     "an escape sequence": ({"key": "a\x1b[31m"}, InvalidRequestError),
     "a line break": ({"namespace": "n\n"}, InvalidRequestError),
@@ -140,8 +144,8 @@ BAD_WRITES = {
     "too large a value": ({"value": "x" * MIB}, TooLargeError),
     "too many raw bytes": ({"value": b"x" * (MIB + 1)}, TooLargeError),
     "not a number": ({"value": [float("nan")]}, InvalidValueError),
-    "a key that is no string": ({"value": {1: 2}}, InvalidValueError),
-    "bytes inside": ({"value": {"a": b"b"}}, InvalidValueError),
+    "a non-string object key": ({"value": {1: 2}}, InvalidValueError),
+    "nested bytes": ({"value": {"a": b"b"}}, InvalidValueError),
     "a set": ({"value": {1, 2}}, InvalidValueError),
     "too many digits": ({"value": 10**4300}, InvalidValueError),
     "a negative version": ({"if_version": -1}, InvalidRequestError),
@@ -149,7 +153,7 @@ BAD_WRITES = {
 
 
 @pytest.mark.parametrize("case", BAD_WRITES)
-def test_a_write_that_cannot_be_is_refused_where_it_stands(unharmed, client, agent_id, case):
+def test_invalid_write_is_rejected_by_the_client(unharmed, client, agent_id, case):
     fields, kind = BAD_WRITES[case]
     tx = client.begin_transaction()
     with pytest.raises(kind):
@@ -166,16 +170,16 @@ def test_a_write_that_cannot_be_is_refused_where_it_stands(unharmed, client, age
         ({"caused_by": 2**63}, InvalidRequestError),
     ],
 )
-def test_what_only_the_node_refuses_aborts_the_commit(unharmed, client, agent_id, metadata, cause):
+def test_invalid_metadata_is_rejected_by_the_server(unharmed, client, agent_id, metadata, cause):
     tx = client.begin_transaction(**metadata)
     tx.write(agent_id, "other", 1)
-    with pytest.raises(TransactionError) as refused:
+    with pytest.raises(TransactionError) as raised:
         tx.commit()
-    assert isinstance(refused.value.cause, cause)
+    assert isinstance(raised.value.cause, cause)
     assert stored_nothing(client, agent_id)
 
 
-def test_a_transaction_of_too_many_operations_or_bytes_is_refused_whole(unharmed, client, agent_id):
+def test_transaction_over_the_limits_is_rejected_atomically(unharmed, client, agent_id):
     tx = client.begin_transaction()
     for number in range(1024):
         tx.write(agent_id, f"k{number}", number)
@@ -202,7 +206,7 @@ def test_an_expired_transaction_writes_nothing(unharmed, client, agent_id):
     assert stored_nothing(client, agent_id)
 
 
-def test_points_that_cannot_be_are_errors_and_unreached_ones_say_so(unharmed, client, agent_id):
+def test_invalid_and_future_points_are_rejected(unharmed, client, agent_id):
     for impossible in (-1, 2**64, True, "5", datetime(1969, 1, 1, tzinfo=UTC)):
         with pytest.raises(InvalidRequestError):
             client.get_state(agent_id, "k", at=impossible)
@@ -214,19 +218,19 @@ def test_points_that_cannot_be_are_errors_and_unreached_ones_say_so(unharmed, cl
     assert list(client.replay(agent_id, start_ts=9, end_ts=3)) == []
 
 
-def test_what_nobody_wrote_is_an_empty_answer(unharmed, client, agent_id):
-    for place in ({}, {"namespace": f"no-{agent_id}"}):
-        assert not client.get_state(agent_id, "k", **place).exists
-        assert not client.get_state(agent_id, "k", version=7, **place).exists
-        assert client.list_keys(agent_id, **place) == []
-        assert client.scan_prefix(agent_id, "p", **place) == []
-        assert list(client.replay(agent_id, **place)) == []
+def test_reading_unwritten_data_returns_empty_results(unharmed, client, agent_id):
+    for options in ({}, {"namespace": f"no-{agent_id}"}):
+        assert not client.get_state(agent_id, "k", **options).exists
+        assert not client.get_state(agent_id, "k", version=7, **options).exists
+        assert client.list_keys(agent_id, **options) == []
+        assert client.scan_prefix(agent_id, "p", **options) == []
+        assert list(client.replay(agent_id, **options)) == []
     assert client.list_agents(f"no-{agent_id}") == []
 
 
-# -- Past the SDK
+# -- Bypassing the SDK
 
-PLACE = {"namespace": "default", "key": "k"}
+LOCATION = {"namespace": "default", "key": "k"}
 OP_ID = {"client_id": b"bad-input-client", "sequence": 1}
 
 BAD_COMMITS = {
@@ -234,8 +238,8 @@ BAD_COMMITS = {
     "a short client id": {"op_id": {"client_id": b"short", "sequence": 1}},
     "no sequence": {"op_id": {"client_id": OP_ID["client_id"]}},
     "it acknowledges itself": {"op_id": {**OP_ID, "acknowledged_through": 1}},
-    "no JSON": {"value": {"json": b"{bad"}},
-    "JSON that is no UTF-8": {"value": {"json": b'"\xff"'}},
+    "invalid JSON": {"value": {"json": b"{bad"}},
+    "invalid UTF-8": {"value": {"json": b'"\xff"'}},
     "not a number": {"value": {"json": b"NaN"}},
     "too deep": {"value": {"json": b"[" * 513 + b"]" * 513}},
     "too large": {"value": {"raw": b"x" * (MIB + 1)}},
@@ -243,16 +247,16 @@ BAD_COMMITS = {
     "an empty namespace": {"namespace": ""},
     "a control character": {"agent_id": "a\x00"},
     "too long a name": {"key": "k" * 1025},
-    "a condition that demands nothing": {"conditions": [{**PLACE, "agent_id": "a"}]},
+    "an empty condition": {"conditions": [{**LOCATION, "agent_id": "a"}]},
     "too many conditions": {
-        "conditions": [{**PLACE, "agent_id": "a", "absent": True}] * 4097,
+        "conditions": [{**LOCATION, "agent_id": "a", "absent": True}] * 4097,
     },
 }
 
 
 @pytest.mark.parametrize("case", BAD_COMMITS)
-def test_a_commit_that_no_sdk_sends_is_refused_by_reason(unharmed, cluster, client, agent_id, case):
-    fields = {**PLACE, "agent_id": agent_id, "value": {"json": b"1"}, **BAD_COMMITS[case]}
+def test_invalid_raw_commit_is_rejected_with_a_reason(unharmed, cluster, client, agent_id, case):
+    fields = {**LOCATION, "agent_id": agent_id, "value": {"json": b"1"}, **BAD_COMMITS[case]}
     names = ("namespace", "agent_id", "key", "value")
     error = call_leader(
         cluster,
@@ -268,10 +272,10 @@ def test_a_commit_that_no_sdk_sends_is_refused_by_reason(unharmed, cluster, clie
     assert stored_nothing(client, agent_id)
 
 
-def test_a_commit_that_was_answered_is_answered_the_same_again(unharmed, cluster, client, agent_id):
+def test_retried_commit_returns_the_original_response(unharmed, cluster, client, agent_id):
     request = {
         "op_id": {"client_id": os.urandom(16), "sequence": 1},
-        "operations": [{**PLACE, "agent_id": agent_id, "value": {"json": b"1"}}],
+        "operations": [{**LOCATION, "agent_id": agent_id, "value": {"json": b"1"}}],
     }
     first = call_leader(cluster, STATE_SERVICE, "Commit", **request)
     assert call_leader(cluster, STATE_SERVICE, "Commit", **request) == first
@@ -282,20 +286,20 @@ def test_a_commit_that_was_answered_is_answered_the_same_again(unharmed, cluster
 
 
 @pytest.mark.parametrize("service", SERVICES)
-def test_bytes_that_are_no_message_are_refused_at_every_method(unharmed, cluster, service):
+def test_malformed_message_is_rejected_by_every_method(unharmed, cluster, service):
     for name in methods(service):
         error = send(leader_of(cluster), service, name, b"\xff\xff\xff\xff")
         assert error.code() is CODE.INVALID_ARGUMENT, name
 
 
-def test_oversized_messages_and_unknown_methods_are_refused_by_code(unharmed, cluster):
+def test_oversized_messages_and_unknown_methods_are_rejected(unharmed, cluster):
     error = send(leader_of(cluster), STATE_SERVICE, "Commit", b"\0" * (5 * MIB))
     assert error.code() is CODE.RESOURCE_EXHAUSTED
     with grpc.insecure_channel(leader_of(cluster)) as channel:
         unknown = channel.unary_unary("/statehouse.v2.StateService/Guess")
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as raised:
             unknown(b"", timeout=WAIT_S)
-    assert refused.value.code() is CODE.UNIMPLEMENTED
+    assert raised.value.code() is CODE.UNIMPLEMENTED
 
 
 # -- The v1 protocol, on a leader and on a follower
@@ -308,13 +312,13 @@ def v1_address(request, cluster):
     return cluster.node(number).client_address
 
 
-def test_v1_tells_unknown_expired_and_finished_transactions_apart(
+def test_v1_distinguishes_unknown_expired_and_finished_transactions(
     unharmed, v1_address, client, agent_id
 ):
     def v1(name, **fields):
         return call(v1_address, V1_SERVICE, name, **fields)
 
-    unknown = v1("Commit", txn_id="nobody knows it")
+    unknown = v1("Commit", txn_id="unknown")
     assert unknown.code() is CODE.NOT_FOUND
     assert "not found" in unknown.details()
     short = v1("BeginTransaction", timeout_ms=0).txn_id
@@ -346,9 +350,7 @@ def test_v1_tells_unknown_expired_and_finished_transactions_apart(
         {"value": {"x": "y" * MIB}},
     ],
 )
-def test_a_v1_write_that_cannot_be_stored_is_refused(
-    unharmed, v1_address, client, agent_id, fields
-):
+def test_invalid_v1_write_is_rejected(unharmed, v1_address, client, agent_id, fields):
     txn_id = call(v1_address, V1_SERVICE, "BeginTransaction").txn_id
     fields = {"agent_id": agent_id, "key": "k", "value": {}, **fields}
     error = call(v1_address, V1_SERVICE, "Write", txn_id=txn_id, **fields)
@@ -358,59 +360,59 @@ def test_a_v1_write_that_cannot_be_stored_is_refused(
     assert stored_nothing(client, agent_id)
 
 
-# -- Strangers on the ports
+# -- Arbitrary traffic on the ports
 
 GARBAGE = {
     "nothing": b"",
     "a web browser": b"GET / HTTP/1.1\r\nHost: statehouse\r\n\r\n",
     "TLS": bytes.fromhex("16030100c8010000c40303") + bytes(200),
     "noise": bytes(range(256)) * 512,
-    "a frame without end": struct.pack("!II", FRAME_BYTES_MAX + 1, 0) + b"x" * 1000,
+    "an oversized frame": struct.pack("!II", FRAME_BYTES_MAX + 1, 0) + b"x" * 1000,
     "a pickle": pickle.dumps({"type": "append_entries"}),
     "a framed pickle": frame(pickle.dumps(("append_entries", 1))),
 }
 
 
-def half_close(stranger: socket.socket) -> None:
-    """Says that no more will come; a node that has reset the connection already needs no word."""
+def half_close(connection: socket.socket) -> None:
+    """Shut down the sending side, unless the node has already reset the connection."""
     try:
-        stranger.shutdown(socket.SHUT_WR)
-    except OSError as gone:
-        if gone.errno != errno.ENOTCONN:
+        connection.shutdown(socket.SHUT_WR)
+    except OSError as error:
+        if error.errno != errno.ENOTCONN:
             raise
 
 
 @pytest.mark.parametrize("garbage", GARBAGE)
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_a_port_ends_that_connection_and_nothing_else(unharmed, cluster, port, garbage):
+def test_garbage_on_a_port_only_closes_that_connection(unharmed, cluster, port, garbage):
     for number in range(1, cluster.size + 1):
         node = cluster.node(number)
         host, _, port_number = getattr(node, f"{port}_address").rpartition(":")
         with (
-            socket.create_connection((host, int(port_number)), timeout=WAIT_S) as stranger,
+            socket.create_connection((host, int(port_number)), timeout=WAIT_S) as connection,
             contextlib.suppress(ConnectionResetError, BrokenPipeError),
         ):
-            stranger.sendall(GARBAGE[garbage])
-            half_close(stranger)
-            while stranger.recv(65536):
+            connection.sendall(GARBAGE[garbage])
+            half_close(connection)
+            while connection.recv(65536):
                 pass
 
 
 def hello(address, **fields):
-    """What the node says to a peer's hello."""
-    told = {"purpose": "raft", "peer_address": "", "client_address": "", **fields}
+    """Send a peer hello and return the node's reply."""
+    hello_fields = {"purpose": "raft", "peer_address": "", "client_address": "", **fields}
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=WAIT_S) as peer:
-        peer.sendall(frame(encode_hello(Hello(**told))))
-        reader, found = FrameReader(), []
-        while not found:
+        peer.sendall(frame(encode_hello(Hello(**hello_fields))))
+        reader, frames = FrameReader(), []
+        while not frames:
             received = peer.recv(65536)
-            assert received, "the node said nothing"
-            found = list(reader.feed(received))
-    return decode_reply(found[0])
+            assert received, "the node closed the connection without a reply"
+            frames = list(reader.feed(received))
+    return decode_reply(frames[0])
 
 
-def test_a_peer_of_another_cluster_or_another_disk_is_refused(unharmed, cluster, client):
+def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(unharmed, cluster, client):
     status = client.cluster_status()
     address = cluster.node(1).peer_address
     fields = {"name": "n2", "uuid": "0" * 32, "cluster_id": "f" * 32}
@@ -420,7 +422,7 @@ def test_a_peer_of_another_cluster_or_another_disk_is_refused(unharmed, cluster,
     assert hello(address, **{**fields, "target_name": "n9"}).code == "wrong-name"
 
 
-def test_a_node_of_another_cluster_is_not_added(unharmed, cluster, client, fresh_cluster):
+def test_invalid_membership_changes_are_rejected(unharmed, cluster, client, fresh_cluster):
     other = fresh_cluster(nodes=1)
     with pytest.raises(MembershipError, match="only a node started with --join"):
         list(client.add_member(other.node(1).peer_address))
@@ -440,13 +442,13 @@ def test_a_node_of_another_cluster_is_not_added(unharmed, cluster, client, fresh
     assert [member.name for member in client.cluster_status().members] == ["n1", "n2", "n3"]
 
 
-def test_a_node_founded_without_a_peer_address_says_at_once_that_it_stays_alone(
+def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
     tmp_path, fresh_cluster
 ):
     other = fresh_cluster(nodes=1)
     joiner = other.join(2)
-    alone = [*DAEMON, "--listen", "127.0.0.1:0", "--data", str(tmp_path / "alone")]
-    with running(alone, tmp_path / "log") as (_, address), Statehouse(address) as client:
+    command = [*DAEMON, "--listen", "127.0.0.1:0", "--data", str(tmp_path / "alone")]
+    with running(command, tmp_path / "log") as (_, address), Statehouse(address) as client:
         with pytest.raises(MembershipError, match="founded without an address for its peers"):
             list(client.add_member(joiner))
         with pytest.raises(MembershipError, match="n1 is the only member"):
@@ -454,7 +456,7 @@ def test_a_node_founded_without_a_peer_address_says_at_once_that_it_stays_alone(
         assert [member.name for member in client.cluster_status().members] == ["n1"]
 
 
-# -- The shell
+# -- The CLI
 
 
 @pytest.mark.parametrize(
@@ -481,22 +483,24 @@ def test_a_node_founded_without_a_peer_address_says_at_once_that_it_stays_alone(
         (["cluster", "add", "nonsense"], 1),
     ],
 )
-def test_the_shell_tells_what_is_wrong_in_words(
+def test_cli_reports_invalid_input_without_traceback(
     unharmed, cluster, client, agent_id, arguments, code
 ):
-    done = Shell(cluster)(*(agent_id if word == "AGENT" else word for word in arguments))
-    assert done.returncode == code, done.stderr
-    assert "Error: " in done.stderr
-    assert "Traceback" not in done.stderr
-    assert not done.stdout
+    result = Shell(cluster)(
+        *(agent_id if argument == "AGENT" else argument for argument in arguments)
+    )
+    assert result.returncode == code, result.stderr
+    assert "Error: " in result.stderr
+    assert "Traceback" not in result.stderr
+    assert not result.stdout
     assert stored_nothing(client, agent_id)
 
 
-# -- Nobody there
+# -- Unreachable servers
 
 
-def test_an_address_nobody_listens_at_is_said_within_seconds():
+def test_unreachable_address_fails_before_the_call_timeout():
     started = time.monotonic()
     with Statehouse("127.0.0.1:1") as client, pytest.raises(ConnectionError, match=r"127\.0\.0\.1"):
         client.health()
-    assert time.monotonic() - started < 25, "others may take 30 s"
+    assert time.monotonic() - started < 25, "the client waited for its 30 s timeout"

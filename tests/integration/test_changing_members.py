@@ -1,4 +1,4 @@
-"""Nodes come and go while clients write; a removed node stops serving and says so."""
+"""Membership changes under write load; a removed node stops serving and reports why."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.helpers.workload import Writers, check_history
 
 
 def status_of(cluster: LocalCluster, number: int) -> object:
-    def answer() -> object:
+    def read_status() -> object:
         return next(r.status for r in cluster.reports() if r.node.number == number)
 
-    return eventually(answer, what=f"an answer of n{number}")
+    return eventually(read_status, what=f"the status of n{number}")
 
 
 def members_of(cluster: LocalCluster) -> set[str]:
-    """As the leader tells them."""
+    """Return the member names that the leader reports."""
     leader = eventually(cluster.leader, what="a leader")
     return {member.name for member in status_of(cluster, leader).members}
 
 
 @pytest.mark.slow
-def test_a_fourth_node_joins_and_the_first_leaves_under_load(fresh_cluster: StartCluster) -> None:
+def test_node_joins_and_another_leaves_under_load(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
         writers = Writers(client, 4)
@@ -64,7 +64,7 @@ def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -
 
 
 @pytest.mark.slow
-def test_leadership_is_handed_over_while_clients_write(fresh_cluster: StartCluster) -> None:
+def test_leadership_is_transferred_under_load(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
         writers = Writers(client, 4)
@@ -78,4 +78,4 @@ def test_leadership_is_handed_over_while_clients_write(fresh_cluster: StartClust
         finally:
             writers.stop()
         check_history(client, writers.outcomes)
-        assert [notes.rejected for notes in writers.outcomes.values()] == [set()] * 4
+        assert [outcomes.rejected for outcomes in writers.outcomes.values()] == [set()] * 4

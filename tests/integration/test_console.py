@@ -1,4 +1,4 @@
-"""The console as people start it: a process, asked over HTTP, beside a real cluster."""
+"""End-to-end tests of the console process over HTTP, on a real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def client(cluster):
 
 @pytest.fixture
 def clerk(client, agent_id):
-    """An agent that decided by a policy which an import had changed."""
+    """An agent that made a decision based on a policy that an import had changed."""
     client.put(agent_id, "policy", {"limit": 100}, actor="board", reason="as decided")
     client.put(agent_id, "policy", {"limit": 1000}, actor="import", reason="of policy.csv")
 
@@ -38,37 +38,37 @@ def clerk(client, agent_id):
     return agent_id
 
 
-def test_the_first_page_lists_agents_with_what_they_did_last(browser, clerk):
+def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
     page = browser.get_when("request 1 was open", "/")
     assert f'href="/agent?id={clerk}"' in page
-    # One that was busy when it was asked counts again the next time.
+    # A node that was too busy to respond is counted on a later request.
     browser.get_when("3 of 3 nodes", "/")
 
 
-def test_a_moment_shows_what_changed_what_was_read_and_the_state(browser, clerk):
+def test_commit_view_shows_changes_reads_and_state(browser, clerk):
     page = browser.get_when("<b>3</b> of 3", f"/agent?id={clerk}")
     assert "What it had read" in page
     assert '<i>limit</i> <span class="cut">100</span> → <span class="add">1000</span>' in page
     assert "by import: of policy.csv" in page
 
 
-def test_recorded_calls_stand_on_the_time_line_and_in_their_moment(browser, client, agent_id):
+def test_recorded_calls_appear_in_the_timeline_and_the_commit_view(browser, client, agent_id):
     call = {"kind": "model", "name": "gpt-5", "state": "done", "latency_ms": 1412.5, "cost": 0.25}
     call |= {"asked_at": "2026-12-23T12:00:07+00:00", "tokens": {"input": 812, "output": 96}}
     call |= {"asked": "Where is water?", "answered": "In the north."}
-    by = {"actor": "recorder", "run_id": "trip 1"}
-    client.put(agent_id, "runs/trip 1/calls/000001", call, **by)
+    metadata = {"actor": "recorder", "run_id": "trip 1"}
+    client.put(agent_id, "runs/trip 1/calls/000001", call, **metadata)
     client.put(agent_id, "note", "dry")
-    told = "model gpt-5: 1.4 s, 812 + 96 tokens, cost 0.25"
+    summary = "model gpt-5: 1.4 s, 812 + 96 tokens, cost 0.25"
     page = browser.get_when("<b>2</b> of 2", f"/agent?id={agent_id}")
-    assert page.count(told) == 1
+    assert page.count(summary) == 1
     at = next(iter(client.replay(agent_id, limit=1))).commit_ts
-    moment = browser.get(f"/moment?id={agent_id}&at={at}").text
-    assert told in moment
-    assert "Where is water? → In the north." in moment
+    detail = browser.get(f"/moment?id={agent_id}&at={at}").text
+    assert summary in detail
+    assert "Where is water? → In the north." in detail
 
 
-def test_an_earlier_moment_shows_the_state_of_then(browser, client, clerk):
+def test_earlier_commit_shows_the_state_at_that_time(browser, client, clerk):
     first = next(iter(client.replay(clerk, limit=1))).commit_ts
     page = browser.get_when("<b>1</b> of 3", f"/moment?id={clerk}&at={first}")
     assert "{<i>limit: </i>100}" in page
@@ -76,7 +76,7 @@ def test_an_earlier_moment_shows_the_state_of_then(browser, client, clerk):
 
 
 @pytest.mark.parametrize("name", ["..", "a/../b", "a?b#c%2F", "国" * 300, "<script>x</script>"])
-def test_any_name_has_a_page(browser, client, name):
+def test_names_with_special_characters_are_escaped(browser, client, name):
     client.put(name, "</pre><script>", "<script>", actor="<b>", reason="onerror=", run_id=name)
     client.put(name, "k", 1, actor="recorder", run_id=name)
     for path in ("agent?id", "run?run"):
@@ -84,14 +84,14 @@ def test_any_name_has_a_page(browser, client, name):
         assert "<script>" not in page
 
 
-def test_what_is_not_there_is_told_in_words(browser):
+def test_unknown_agents_and_points_are_explained(browser):
     assert "Nothing is known of an agent" in browser.get("/agent?id=nobody-here").text
     ahead = browser.get("/agent?id=x&at=999999999")
     assert (ahead.status, "still to come" in ahead.text) == (400, True)
     assert browser.get(f"/find?q={'9' * 5000}").status == 400
 
 
-def test_strangers_are_refused(browser):
+def test_unauthenticated_and_cross_origin_requests_are_rejected(browser):
     locked = browser.get("/agent?id=a%22b", cookie="")
     assert locked.status == 401
     assert '<input type="hidden" name="id" value="a&#34;b">' in locked.text
@@ -101,21 +101,21 @@ def test_strangers_are_refused(browser):
     assert browser.get("/", b"x=1").status == 403
 
 
-def test_the_token_leaves_the_address_and_leads_nowhere_else(browser):
+def test_login_redirect_removes_the_token_and_stays_on_the_site(browser):
     token = browser.address.partition("?")[2]
-    answer = browser.get(f"//evil.example/?a=1&{token}", cookie="")
-    assert (answer.status, answer.headers["location"]) == (303, "/evil.example/?a=1")
-    assert "HttpOnly" in answer.headers["set-cookie"]
+    response = browser.get(f"//evil.example/?a=1&{token}", cookie="")
+    assert (response.status, response.headers["location"]) == (303, "/evil.example/?a=1")
+    assert "HttpOnly" in response.headers["set-cookie"]
 
 
-def test_pages_may_load_nothing_from_elsewhere(browser):
+def test_content_security_policy_blocks_external_resources(browser):
     headers = browser.get("/").headers
     assert headers["content-security-policy"].startswith("default-src 'none'; script-src 'self'")
     assert headers["x-content-type-options"] == "nosniff"
 
 
 @pytest.mark.parametrize(
-    ("path", "told"),
+    ("path", "expected"),
     [
         ("/key?id={}&key=policy", "of policy.csv"),
         ("/alike?id={}", "note over time"),
@@ -127,9 +127,9 @@ def test_pages_may_load_nothing_from_elsewhere(browser):
         ("/change?do=erase&id={}&key=policy", "cannot be taken back"),
     ],
 )
-def test_each_page_has_what_it_is_for(browser, client, clerk, path, told):
+def test_each_page_shows_its_content(browser, client, clerk, path, expected):
     client.put(clerk, "note", "closed", run_id=clerk, reason="decided by hand")
-    page = browser.get_when(told, path.format(clerk))
+    page = browser.get_when(expected, path.format(clerk))
     assert "<h1>" in page
 
 
@@ -137,36 +137,36 @@ def form(**fields):
     return urlencode(fields).encode()
 
 
-def test_a_change_is_refused_without_a_reason_or_the_version_that_was_seen(browser, client, clerk):
+def test_change_requires_a_reason_and_the_current_version(browser, client, clerk):
     path = f"/change?do=write&id={clerk}&key=policy"
-    about = {"value": '{"limit": 5}', "version": "2"}
+    fields = {"value": '{"limit": 5}', "version": "2"}
     origin = {"origin": browser.base}
-    assert "say why" in browser.get(path, form(**about), **origin).text
-    stale = browser.get(path, form(**about | {"reason": "x", "version": "1"}), **origin)
+    assert "say why" in browser.get(path, form(**fields), **origin).text
+    stale = browser.get(path, form(**fields | {"reason": "x", "version": "1"}), **origin)
     assert (stale.status, "expected version 1" in stale.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 1000}
-    done = browser.get(path, form(**about, reason="too high"), **origin)
-    assert (done.status, client.get(clerk, "policy")) == (303, {"limit": 5})
+    response = browser.get(path, form(**fields, reason="too high"), **origin)
+    assert (response.status, client.get(clerk, "policy")) == (303, {"limit": 5})
     (event,) = client.replay(clerk, last=1)
     assert (event.metadata.actor, event.metadata.reason) == ("grace", "too high")
 
 
-def test_a_refused_form_replaces_no_version_that_came_since(browser, client, clerk):
+def test_resubmitted_form_does_not_overwrite_a_newer_version(browser, client, clerk):
     path = f"/change?do=write&id={clerk}&key=policy"
-    about = {"value": '{"limit": 5}', "version": "2"}
+    fields = {"value": '{"limit": 5}', "version": "2"}
     client.put(clerk, "policy", {"limit": 7})
     browser.get_when("v3", f"/key?id={clerk}&key=policy")
-    again = browser.get(path, form(**about), origin=browser.base).text
+    again = browser.get(path, form(**fields), origin=browser.base).text
     assert 'name="version" value="2"' in again
-    told = browser.get(path, form(**about, reason="x"), origin=browser.base).text
-    assert "expected version 2" in told
-    assert 'name="version" value="3"' in told
+    page = browser.get(path, form(**fields, reason="x"), origin=browser.base).text
+    assert "expected version 2" in page
+    assert 'name="version" value="3"' in page
 
 
 @pytest.mark.parametrize("do", ["restore", "revert"])
-def test_an_address_without_a_commit_takes_nothing_back(browser, client, clerk, do):
-    asked = browser.get(f"/change?do={do}&id={clerk}", form(reason="x"), origin=browser.base)
-    assert (asked.status, "does not say which commit" in asked.text) == (409, True)
+def test_rollback_and_revert_require_a_commit(browser, client, clerk, do):
+    response = browser.get(f"/change?do={do}&id={clerk}", form(reason="x"), origin=browser.base)
+    assert (response.status, "does not say which commit" in response.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 1000}
 
 
@@ -187,7 +187,7 @@ def test_a_removed_agent_can_be_found_and_erased(browser, client, clerk):
     assert client.get_state(clerk, "policy", at=removed_at - 1).erased
 
 
-def test_a_merge_asks_about_what_both_changed(browser, client, clerk):
+def test_merge_asks_to_resolve_conflicts(browser, client, clerk):
     fork = f"{clerk}/retry"
     client.fork(clerk, fork)
     client.put(fork, "policy", {"limit": 1})
@@ -204,30 +204,30 @@ def test_a_merge_asks_about_what_both_changed(browser, client, clerk):
     assert "choose what policy" in browser.get(path, form(reason="x"), **origin).text
 
     client.put(clerk, "policy", {"limit": 3})
-    refused = browser.get(path, chosen(first), **origin)
-    assert (refused.status, "policy has changed since" in refused.text) == (409, True)
+    rejected = browser.get(path, chosen(first), **origin)
+    assert (rejected.status, "policy has changed since" in rejected.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 3}
 
-    assert browser.get(path, chosen(refused.text), **origin).status == 303
+    assert browser.get(path, chosen(rejected.text), **origin).status == 303
     assert client.get(clerk, "policy") == {"limit": 1}
 
 
 def test_values_are_downloads_and_never_rendered(browser, client, agent_id):
     client.put(agent_id, "page", "<script>alert(1)</script>")
     browser.get_when("v1", f"/key?id={agent_id}&key=page")
-    answer = browser.get(f"/value?id={agent_id}&key=page")
-    assert answer.headers["content-disposition"].startswith("attachment")
-    assert answer.headers["content-type"] == "application/octet-stream"
+    response = browser.get(f"/value?id={agent_id}&key=page")
+    assert response.headers["content-disposition"].startswith("attachment")
+    assert response.headers["content-type"] == "application/octet-stream"
 
 
-@pytest.mark.parametrize("sought", ["", "{}", "run of {}", "1", "begins so"])
-def test_a_search_leads_to_a_page(browser, client, agent_id, sought):
+@pytest.mark.parametrize("query", ["", "{}", "run of {}", "1", "begins so"])
+def test_search_redirects_to_the_matching_page(browser, client, agent_id, query):
     client.put(agent_id, "k", 1, run_id=f"run of {agent_id}")
     browser.get_when("1 of 1", f"/agent?id={agent_id}")
-    place = browser.get(f"/find?q={quote(sought.format(agent_id))}").headers["location"]
-    assert browser.get(place).status == 200
-    assert place.partition("?")[0] == {"{}": "/agent", "run of {}": "/run", "1": "/agent"}.get(
-        sought, "/"
+    location = browser.get(f"/find?q={quote(query.format(agent_id))}").headers["location"]
+    assert browser.get(location).status == 200
+    assert location.partition("?")[0] == {"{}": "/agent", "run of {}": "/run", "1": "/agent"}.get(
+        query, "/"
     )
 
 

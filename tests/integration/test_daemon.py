@@ -1,4 +1,4 @@
-"""The process `statehoused` as an operator meets it: starts, refusals, signals, exit codes."""
+"""The `statehoused` process: startup, startup errors, signals and exit codes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WAIT_S = 60
 
 
 class Daemon:
-    """One running process and what it has said so far."""
+    """A running daemon and its output so far."""
 
     def __init__(self, *arguments, env=None):
         self.process = subprocess.Popen(
@@ -39,26 +39,26 @@ class Daemon:
             text=True,
             env={**os.environ, **(env or {})},
         )
-        self.said = ""
+        self.output = ""
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self):
         for line in self.process.stdout:
-            self.said += line
+            self.output += line
 
-    def wait_said(self, pattern):
-        return eventually(lambda: re.search(pattern, self.said), timeout_s=WAIT_S)
+    def wait_for_output(self, pattern):
+        return eventually(lambda: re.search(pattern, self.output), timeout_s=WAIT_S)
 
     @property
     def address(self):
-        return self.wait_said(r"listen=(\S+)")[1]
+        return self.wait_for_output(r"listen=(\S+)")[1]
 
     def stop(self, number=signal.SIGTERM):
         self.process.send_signal(number)
-        return self.ended()
+        return self.wait()
 
-    def ended(self):
+    def wait(self):
         code = self.process.wait(WAIT_S)
         self._reader.join(WAIT_S)
         return code
@@ -72,34 +72,34 @@ def daemon(*arguments, env=None):
     finally:
         if running.process.poll() is None:
             running.process.kill()
-        running.ended()
+        running.wait()
         running.process.stdout.close()
 
 
 @contextmanager
-def calling(address):
+def connect(address):
     with grpc.insecure_channel(address) as channel:
 
         def call(service, name, **fields):
             method = methods(service)[name]
-            make = channel.unary_stream if method.server_streaming else channel.unary_unary
-            answer = make(
+            stub = channel.unary_stream if method.server_streaming else channel.unary_unary
+            response = stub(
                 method.path,
                 request_serializer=method.request.SerializeToString,
                 response_deserializer=method.response.FromString,
             )(method.request(**fields), timeout=WAIT_S, wait_for_ready=True)
-            return list(answer) if method.server_streaming else answer
+            return list(response) if method.server_streaming else response
 
         yield channel, call
 
 
-def serving(channel):
+def wait_until_serving(channel):
     def check():
-        asked = health_pb2.HealthCheckRequest(service="")
-        answer = health_pb2_grpc.HealthStub(channel).Check(
-            asked, timeout=WAIT_S, wait_for_ready=True
+        request = health_pb2.HealthCheckRequest(service="")
+        response = health_pb2_grpc.HealthStub(channel).Check(
+            request, timeout=WAIT_S, wait_for_ready=True
         )
-        return answer.status == health_pb2.HealthCheckResponse.SERVING
+        return response.status == health_pb2.HealthCheckResponse.SERVING
 
     eventually(check, timeout_s=WAIT_S)
 
@@ -117,47 +117,47 @@ def on_loopback(tmp_path):
     return ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "data")]
 
 
-def refusal(*arguments, env=None, code=1):
-    """What a start that is refused says; it must be one sentence."""
-    done = subprocess.run(
+def startup_error(*arguments, env=None, code=1):
+    """Return the one-line error of a start that must fail."""
+    result = subprocess.run(
         [sys.executable, "-m", "statehouse_server.daemon", *arguments],
         capture_output=True,
         text=True,
         timeout=WAIT_S,
         env={**os.environ, **(env or {})},
     )
-    assert done.returncode == code, done.stderr
-    said = [line for line in done.stderr.splitlines() if line.startswith("statehoused: ")]
-    assert len(said) == 1, done.stderr
-    assert "Traceback" not in done.stderr
-    return said[0]
+    assert result.returncode == code, result.stderr
+    output = [line for line in result.stderr.splitlines() if line.startswith("statehoused: ")]
+    assert len(output) == 1, result.stderr
+    assert "Traceback" not in result.stderr
+    return output[0]
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_keeps_what_it_acknowledged_across_a_stop(tmp_path, how):
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal):
     for round_number in (1, 2):
-        with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-            serving(channel)
+        with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+            wait_until_serving(channel)
             assert write(call, round_number).versions == [round_number]
-            assert node.stop(how) == 0
-            assert "Stopped" in node.said
+            assert node.stop(stop_signal) == 0
+            assert "Stopped" in node.output
 
 
-def test_a_node_keeps_what_it_acknowledged_across_a_kill(tmp_path):
+def test_acknowledged_writes_survive_sigkill(tmp_path):
     for round_number in (1, 2, 3):
-        with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-            serving(channel)
-            answer = write(call, round_number)
-            assert (answer.commit_ts, answer.versions) == (round_number, [round_number])
+        with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+            wait_until_serving(channel)
+            response = write(call, round_number)
+            assert (response.commit_ts, response.versions) == (round_number, [round_number])
             node.stop(signal.SIGKILL)
 
 
-def test_a_node_answers_probes_and_shows_its_commits_to_prometheus(tmp_path):
+def test_health_probes_and_prometheus_metrics(tmp_path):
     options = (*on_loopback(tmp_path), "--http-listen", "127.0.0.1:0")
-    with daemon(*options) as node, calling(node.address) as (channel, call):
-        serving(channel)
+    with daemon(*options) as node, connect(node.address) as (channel, call):
+        wait_until_serving(channel)
         write(call, 1)
-        port = node.wait_said(r"http=(\S+)")[1]
+        port = node.wait_for_output(r"http=(\S+)")[1]
 
         def page(path):
             with urllib.request.urlopen(f"http://{port}/{path}", timeout=WAIT_S) as response:
@@ -166,15 +166,15 @@ def test_a_node_answers_probes_and_shows_its_commits_to_prometheus(tmp_path):
         assert page("livez") == "alive\n"
         assert page("readyz") == "ready\n"
         assert 'statehouse_commits_total{outcome="committed"} 1\n' in page("metrics")
-        # Syncs of the log are counted beneath consensus.
+        # This metric comes from the consensus layer.
         assert re.search(r"statehouse_journal_sync_duration_seconds_count [1-9]", page("metrics"))
         assert node.stop() == 0
 
 
-def test_a_stop_while_others_write_loses_nothing_and_ends_soon(tmp_path):
+def test_stop_under_write_load_loses_nothing(tmp_path):
     acknowledged = []
-    with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-        serving(channel)
+    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        wait_until_serving(channel)
 
         def keep_writing():
             with contextlib.suppress(grpc.RpcError):
@@ -188,53 +188,53 @@ def test_a_stop_while_others_write_loses_nothing_and_ends_soon(tmp_path):
         assert node.stop() == 0
         writer.join(WAIT_S)
         assert not writer.is_alive()
-    with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-        serving(channel)
+    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        wait_until_serving(channel)
         pages = call(STATE_SERVICE, "Replay")
         stored = {event.commit_ts for page in pages for event in page.events}
         assert set(acknowledged) <= stored
         assert stored == set(range(1, len(stored) + 1))
 
 
-def test_a_node_in_memory_forgets_and_leaves_nothing(tmp_path):
+def test_in_memory_node_leaves_no_files(tmp_path):
     env = {"STATEHOUSE_USE_MEMORY": "1", "TMPDIR": str(tmp_path)}
     with (
         daemon("--listen", "127.0.0.1:0", env=env) as node,
-        calling(node.address) as (
+        connect(node.address) as (
             channel,
             call,
         ),
     ):
-        serving(channel)
+        wait_until_serving(channel)
         assert write(call, 1).commit_ts == 1
-        assert "in memory" in node.said
+        assert "in memory" in node.output
         assert node.stop() == 0
     assert list(tmp_path.iterdir()) == []
 
 
-def test_memory_can_be_switched_off_by_value(tmp_path):
+def test_in_memory_mode_is_disabled_by_zero(tmp_path):
     env = {"STATEHOUSE_USE_MEMORY": "0"}
-    with daemon(*on_loopback(tmp_path), env=env) as node, calling(node.address) as (channel, _):
-        serving(channel)
+    with daemon(*on_loopback(tmp_path), env=env) as node, connect(node.address) as (channel, _):
+        wait_until_serving(channel)
         assert node.stop() == 0
     assert (tmp_path / "data" / "identity.json").exists()
 
 
-def test_a_node_waits_for_a_port_in_use_and_starts_when_it_is_free(tmp_path):
+def test_node_waits_for_its_client_port_to_become_free(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         node = Daemon("--listen", address, "--data", str(tmp_path / "data"))
-        node.wait_said(f"The port is in use; waiting for it listen={address}")
+        node.wait_for_output(f"The port is in use; waiting for it listen={address}")
     try:
-        node.wait_said("now=serving")
+        node.wait_for_output("now=serving")
         assert node.stop() == 0
     finally:
         node.process.kill()
-        node.ended()
+        node.wait()
         node.process.stdout.close()
 
 
-def test_a_node_keeps_its_files_private_and_outlives_idle_clients_beyond_the_soft_limit(tmp_path):
+def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
     try:
@@ -243,13 +243,13 @@ def test_a_node_keeps_its_files_private_and_outlives_idle_clients_beyond_the_sof
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     with contextlib.ExitStack() as stack:
         stack.callback(node.process.stdout.close)
-        stack.callback(node.ended)
+        stack.callback(node.wait)
         stack.callback(node.process.kill)
         host, _, port = node.address.rpartition(":")
         for _ in range(300):
             stack.enter_context(socket.create_connection((host, int(port))))
-        channel, call = stack.enter_context(calling(node.address))
-        serving(channel)
+        channel, call = stack.enter_context(connect(node.address))
+        wait_until_serving(channel)
         for sequence in range(1, 4):
             write(call, sequence)
         assert node.stop() == 0
@@ -257,64 +257,64 @@ def test_a_node_keeps_its_files_private_and_outlives_idle_clients_beyond_the_sof
     assert [path for path in paths if path.stat().st_mode & 0o077] == []
 
 
-def test_a_peer_port_in_use_is_said_in_a_sentence(tmp_path):
+def test_peer_port_in_use_is_a_startup_error(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        said = refusal(*on_loopback(tmp_path), "--peer-listen", address, code=75)
-    assert address in said
+        output = startup_error(*on_loopback(tmp_path), "--peer-listen", address, code=75)
+    assert address in output
 
 
-def test_a_data_directory_in_use_is_said_in_a_sentence(tmp_path):
+def test_data_directory_in_use_is_a_startup_error(tmp_path):
     with daemon(*on_loopback(tmp_path)) as node:
-        node.wait_said("now=serving")
-        said = refusal(*on_loopback(tmp_path), code=75)
-        assert f"in use by process {node.process.pid}" in said
+        node.wait_for_output("now=serving")
+        output = startup_error(*on_loopback(tmp_path), code=75)
+        assert f"in use by process {node.process.pid}" in output
         assert node.stop() == 0
 
 
-def test_the_directory_of_another_node_is_refused(tmp_path):
+def test_data_directory_of_another_node_is_rejected(tmp_path):
     with daemon(*on_loopback(tmp_path)) as node:
-        node.wait_said("now=serving")
+        node.wait_for_output("now=serving")
         node.stop()
-    assert "belongs to node 'n1'" in refusal(*on_loopback(tmp_path), "--name", "n2")
+    assert "belongs to node 'n1'" in startup_error(*on_loopback(tmp_path), "--name", "n2")
 
 
-@pytest.mark.parametrize("damaged", ["identity.json", "journal", "state"])
-def test_damaged_files_are_refused_in_a_sentence_that_names_them(tmp_path, damaged):
-    with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-        serving(channel)
+@pytest.mark.parametrize("corrupted", ["identity.json", "journal", "state"])
+def test_corrupt_file_is_named_in_the_startup_error(tmp_path, corrupted):
+    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        wait_until_serving(channel)
         for sequence in range(1, 20):
             write(call, sequence)
         node.stop()
     for path in sorted((tmp_path / "data").rglob("*")):
-        place = path.relative_to(tmp_path / "data").as_posix()
-        if path.is_file() and place.startswith(damaged) and path.stat().st_size:
-            flip_the_middle(path)
-    assert str(tmp_path / "data") in refusal(*on_loopback(tmp_path))
+        relative = path.relative_to(tmp_path / "data").as_posix()
+        if path.is_file() and relative.startswith(corrupted) and path.stat().st_size:
+            corrupt(path)
+    assert str(tmp_path / "data") in startup_error(*on_loopback(tmp_path))
 
 
-def flip_the_middle(path):
+def corrupt(path):
     data = bytearray(path.read_bytes())
     start = len(data) // 2
-    for place in range(start, min(start + 16, len(data))):
-        data[place] ^= 0xFF
+    for offset in range(start, min(start + 16, len(data))):
+        data[offset] ^= 0xFF
     path.write_bytes(data)
 
 
-def test_a_data_directory_that_cannot_be_made_is_said_in_a_sentence(tmp_path):
+def test_uncreatable_data_directory_is_a_startup_error(tmp_path):
     (tmp_path / "file").touch()
-    said = refusal(*on_loopback(tmp_path), "--data", str(tmp_path / "file" / "data"))
-    assert f"{tmp_path}/file/data: Not a directory" in said
+    output = startup_error(*on_loopback(tmp_path), "--data", str(tmp_path / "file" / "data"))
+    assert f"{tmp_path}/file/data: Not a directory" in output
 
 
-def test_a_bad_setting_is_refused_by_name_and_source(tmp_path):
-    said = refusal(env={"STATEHOUSE_ADDR": "127.0.0.1:65536"})
-    assert "listen" in said
-    assert "STATEHOUSE_ADDR" in said
+def test_invalid_setting_is_reported_with_its_name_and_source(tmp_path):
+    output = startup_error(env={"STATEHOUSE_ADDR": "127.0.0.1:65536"})
+    assert "listen" in output
+    assert "STATEHOUSE_ADDR" in output
 
 
 def test_settings_can_be_printed_without_starting(tmp_path):
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "statehouse_server.daemon", "--name", "n9", "--print-config"],
         capture_output=True,
         text=True,
@@ -322,13 +322,13 @@ def test_settings_can_be_printed_without_starting(tmp_path):
         check=True,
         cwd=tmp_path,
     )
-    assert 'name = "n9"  # flag --name' in done.stdout
+    assert 'name = "n9"  # flag --name' in result.stdout
     assert list(tmp_path.iterdir()) == []
 
 
-def test_every_protocol_is_answered_on_one_port(tmp_path):
-    with daemon(*on_loopback(tmp_path)) as node, calling(node.address) as (channel, call):
-        serving(channel)
+def test_all_services_share_one_port(tmp_path):
+    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        wait_until_serving(channel)
         assert call(V1_SERVICE, "Health").status == "ok"
         version = call(V1_SERVICE, "Version").version
         status = call(CLUSTER_SERVICE, "Status")
@@ -339,8 +339,8 @@ def test_every_protocol_is_answered_on_one_port(tmp_path):
 
 def test_log_lines_can_be_json(tmp_path):
     with daemon(*on_loopback(tmp_path), "--log-format", "json") as node:
-        node.wait_said('"now": "serving"')
+        node.wait_for_output('"now": "serving"')
         node.stop()
-    lines = [line for line in node.said.splitlines() if line.startswith("{")]
+    lines = [line for line in node.output.splitlines() if line.startswith("{")]
     assert {"time", "level", "logger", "message"} <= set(json.loads(lines[0]))
-    assert not [line for line in node.said.splitlines() if not line.startswith("{")]
+    assert not [line for line in node.output.splitlines() if not line.startswith("{")]

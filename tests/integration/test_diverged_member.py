@@ -1,4 +1,4 @@
-"""A node whose record was changed behind its back finds out from the others, and stops."""
+"""A node whose history was tampered with detects the divergence from its peers and stops."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ COMMITS = 20
 
 
 def commits(cluster: LocalCluster, number: int) -> int:
-    """How far a node is."""
+    """Return the node's commit_ts, or 0 if it does not respond."""
     status = cluster.reports()[number - 1].status
     return 0 if status is None else status.commit_ts
 
 
 def tamper(data: Path) -> int:
-    """Gives the last event another hash, and the head of the chain the same; returns its number."""
+    """Replace the hash of the last event and the chain head; return the event's commit_ts."""
     database = Database(StoreDirectory(data / "state").database)
     try:
         row = database.get(Table.META, META_STATE)
@@ -53,7 +53,7 @@ def tamper(data: Path) -> int:
 
 
 @pytest.mark.slow
-def test_a_member_whose_record_differs_stops_and_the_others_go_on(
+def test_diverged_member_stops_and_the_cluster_continues(
     fresh_cluster: StartCluster,
 ) -> None:
     cluster = fresh_cluster(nodes=3)
@@ -65,11 +65,11 @@ def test_a_member_whose_record_differs_stops_and_the_others_go_on(
         cluster.stop_node(3)
         assert tamper(cluster.node(3).data) == COMMITS
         cluster.spawn(3)
-        eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S, what="the stop of n3")
-        told = cluster.node(3).log.read_text()
-        assert "Fault: this node stops now" in told
-        assert f"at commit_ts {COMMITS} the history of n3 has the hash {'ee' * HASH_BYTES}" in told
-        assert "remove n3 from the cluster" in told
+        eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S, what="n3 to stop")
+        log = cluster.node(3).log.read_text()
+        assert "Fault: this node stops now" in log
+        assert f"at commit_ts {COMMITS} the history of n3 has the hash {'ee' * HASH_BYTES}" in log
+        assert "remove n3 from the cluster" in log
         with client.begin_transaction() as tx:
             tx.write("agent", "key", "after")
         assert client.get_state("agent", "key").value == "after"

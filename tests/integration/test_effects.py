@@ -1,4 +1,4 @@
-"""An effect that is known to have ended is never repeated, whenever its program is killed."""
+"""An effect with a known outcome is never repeated, no matter when its process is killed."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from tests.helpers.waiting import eventually
 
 @pytest.fixture(scope="module")
 def client(cluster):
-    with closing(Statehouse(cluster.endpoints)) as made:
-        yield made
+    with closing(Statehouse(cluster.endpoints)) as connection:
+        yield connection
 
 
 class Bank:
-    """The outside world."""
+    """An external system with side effects."""
 
     def __init__(self):
         self.charges = []
@@ -45,7 +45,7 @@ class Bank:
         return {"receipt": self.charges[-1]}
 
 
-def test_it_happens_once_and_every_attempt_gets_its_result(client, agent_id):
+def test_effect_runs_once_and_retries_get_its_result(client, agent_id):
     bank = Bank()
     for _ in range(2):
         receipt = client.effect(agent_id, "run 1", "charge", bank.charge, key="a/b", arguments=5)
@@ -55,7 +55,7 @@ def test_it_happens_once_and_every_attempt_gets_its_result(client, agent_id):
     assert client.unknown_effects(agent_id) == []
 
 
-def test_other_arguments_under_the_same_key_are_an_error(client, agent_id):
+def test_different_arguments_under_the_same_key_are_rejected(client, agent_id):
     bank = Bank()
     client.effect(agent_id, "r", "charge", bank.charge, arguments={"cents": 5})
     with pytest.raises(InvalidRequestError, match="give what differs a key of its own"):
@@ -63,15 +63,15 @@ def test_other_arguments_under_the_same_key_are_an_error(client, agent_id):
     assert bank.charges == [1]
 
 
-def test_arguments_are_the_same_in_whatever_form_json_keeps_them(client, agent_id):
+def test_arguments_are_compared_as_json(client, agent_id):
     bank = Bank()
-    about = {"arguments": {"orders": (7, 8)}}
-    results = [client.effect(agent_id, "run", "charge", bank.charge, **about) for _ in range(2)]
+    options = {"arguments": {"orders": (7, 8)}}
+    results = [client.effect(agent_id, "run", "charge", bank.charge, **options) for _ in range(2)]
     assert results[0] == results[1]
     assert len(bank.charges) == 1
 
 
-def test_a_failure_is_recorded_and_not_tried_again(client, agent_id):
+def test_declared_failure_is_recorded_and_not_retried(client, agent_id):
     bank = Bank()
     declined = ValueError("declined")
     with pytest.raises(ValueError, match="declined"):
@@ -83,7 +83,7 @@ def test_a_failure_is_recorded_and_not_tried_again(client, agent_id):
     assert bank.charges == [1]
 
 
-def test_after_any_other_end_nobody_knows_until_somebody_says_so(client, agent_id):
+def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, agent_id):
     bank = Bank()
 
     def attempt(**policy):
@@ -100,7 +100,7 @@ def test_after_any_other_end_nobody_knows_until_somebody_says_so(client, agent_i
     assert bank.charges == [1]
 
 
-def test_a_person_can_say_how_it_ended(client, agent_id):
+def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     bank = Bank()
     with pytest.raises(TimeoutError):
         client.effect(agent_id, "r", "charge", lambda: bank.charge(then=TimeoutError()))
@@ -109,7 +109,7 @@ def test_a_person_can_say_how_it_ended(client, agent_id):
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
 
 
-def test_two_programs_do_it_once(cluster, agent_id):
+def test_concurrent_clients_run_the_effect_once(cluster, agent_id):
     url = cluster.endpoints
 
     async def both():
@@ -120,9 +120,12 @@ def test_two_programs_do_it_once(cluster, agent_id):
             charges.append(1)
             return len(charges)
 
-        async with AsyncStatehouse(url) as one, AsyncStatehouse(url) as two:
+        async with AsyncStatehouse(url) as first_client, AsyncStatehouse(url) as second_client:
             results = await asyncio.gather(
-                *[who.effect(agent_id, "both", "charge", charge) for who in (one, two)]
+                *[
+                    caller.effect(agent_id, "both", "charge", charge)
+                    for caller in (first_client, second_client)
+                ]
             )
         assert results == [1, 1]
         assert charges == [1]
@@ -130,7 +133,7 @@ def test_two_programs_do_it_once(cluster, agent_id):
     asyncio.run(both())
 
 
-def test_what_a_plain_function_did_counts_under_asyncio_too(cluster, agent_id):
+def test_async_client_accepts_a_synchronous_action(cluster, agent_id):
     bank = Bank()
 
     async def twice():
@@ -142,7 +145,7 @@ def test_what_a_plain_function_did_counts_under_asyncio_too(cluster, agent_id):
     asyncio.run(twice())
 
 
-def test_the_holder_of_a_claim_does_effects_through_it(client, agent_id):
+def test_claim_holder_runs_effects_through_its_claim(client, agent_id):
     bank = Bank()
     with client.claim(agent_id) as claim:
         assert claim.effect("r", "charge", bank.charge) == {"receipt": 1}
@@ -195,7 +198,7 @@ def test_finished_effect_is_not_repeated_and_new_ones_run(client, agent_id, chan
 
 
 @pytest.mark.parametrize("change", [remove, reuse_for_fork, roll_back, revert, erase])
-def test_interrupted_effect_can_be_settled(client, agent_id, change):
+def test_interrupted_effect_can_be_resolved(client, agent_id, change):
     bank = Bank()
     start = client.put(agent_id, "plan", 1)
     interrupt(client, agent_id)
@@ -318,7 +321,7 @@ def test_end_effect_does_not_overwrite_an_outcome(client, agent_id):
         client.end_effect(agent_id, effect, error="never happened")
 
 
-def test_owner_settles_through_its_claim(client, agent_id):
+def test_owner_resolves_an_effect_through_its_claim(client, agent_id):
     interrupt(client, agent_id)
     with client.claim(agent_id) as claim:
         claim.end_effect(*client.unknown_effects(agent_id), result="seen")
@@ -402,28 +405,31 @@ def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, cl
         return [lease.name for lease in client.leases(agent_id)]
 
     async def work():
-        async with AsyncStatehouse(cluster.endpoints) as own, own.claim(agent_id, ttl=2) as claim:
+        async with (
+            AsyncStatehouse(cluster.endpoints) as async_client,
+            async_client.claim(agent_id, ttl=2) as claim,
+        ):
             return await claim.effect("r", "charge", block)
 
     assert asyncio.run(work()) == ["", "effects/r/charge"]
 
 
-PROGRAM = """
+SCRIPT = """
 import os, signal, sys
 from pathlib import Path
 from statehouse import Statehouse
 
-bank, agent, moment = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
+bank, agent, crash_point = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
 
-def now(what):
-    if what == moment:
+def maybe_crash(point):
+    if point == crash_point:
         os.kill(os.getpid(), signal.SIGKILL)
 
 def charge(order):
-    now(f"before {order}")
+    maybe_crash(f"before {order}")
     with bank.open("a") as file:
         file.write(f"{order}\\n")
-    now(f"after {order}")
+    maybe_crash(f"after {order}")
     return order
 
 def find(order):
@@ -435,21 +441,21 @@ with Statehouse() as client:
             agent, "r", "charge", lambda: charge(order), key=str(order),
             unknown=lambda: find(order),
         )
-        now(f"recorded {order}")
+        maybe_crash(f"recorded {order}")
 """
 
 
-def test_a_program_killed_at_the_worst_moments_charges_everybody_once(
+def test_a_program_killed_at_the_worst_crash_points_charges_everybody_once(
     cluster, client, agent_id, tmp_path
 ):
     bank = tmp_path / "bank"
     bank.touch()
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
-    for moment in ("before 0", "after 0", "recorded 0", "after 1", "before 2", "never"):
-        program = [sys.executable, "-c", PROGRAM, str(bank), agent_id, moment]
-        ended = subprocess.run(program, env=environment, timeout=120, check=False)
-        assert ended.returncode == (0 if moment == "never" else -signal.SIGKILL), moment
-        # As an operator does who knows that the program is dead; else the next one waits for it.
+    for crash_point in ("before 0", "after 0", "recorded 0", "after 1", "before 2", "never"):
+        command = [sys.executable, "-c", SCRIPT, str(bank), agent_id, crash_point]
+        result = subprocess.run(command, env=environment, timeout=120, check=False)
+        assert result.returncode == (0 if crash_point == "never" else -signal.SIGKILL), crash_point
+        # Revoke the dead process's leases, or the next run would wait for them to expire.
         for lease in client.leases(agent_id):
             client.end_lease(agent_id, lease.name)
     assert bank.read_text().split() == ["0", "1", "2"]

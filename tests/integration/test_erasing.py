@@ -1,4 +1,4 @@
-"""An erased value is in no file of any node, also of one that was away."""
+"""An erased value remains in no file of any node, including nodes that were offline."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
 
-def test_the_page_for_operators_works_as_it_stands(cluster, tmp_path, agent_id, monkeypatch):
+def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
@@ -24,7 +24,7 @@ def test_the_page_for_operators_works_as_it_stands(cluster, tmp_path, agent_id, 
     assert markdown.run(snippets, folder=tmp_path, environment=os.environ, replacements={})
 
 
-def test_a_mistyped_name_is_not_taken_for_erased(agent_id):
+def test_mistyped_name_is_not_reported_as_erased(agent_id):
     with Server() as server, server.client() as client:
         client.put(agent_id, "customer/7", "Ada")
         for agent, key in ((agent_id, "custmer/7"), (f"{agent_id}-other", "customer/7")):
@@ -40,8 +40,10 @@ def test_a_mistyped_name_is_not_taken_for_erased(agent_id):
 
 @pytest.mark.parametrize("agent", ["person", "copy"])
 @pytest.mark.parametrize("is_restore", [True, False])
-def test_nothing_is_brought_back_that_is_erased_meanwhile(is_restore, agent, monkeypatch):
-    """Neither by who wrote it, nor by a fork that inherits it."""
+def test_rollback_and_revert_do_not_resurrect_a_concurrently_erased_value(
+    is_restore, agent, monkeypatch
+):
+    """Applies to the agent that wrote the value and to a fork that inherits it."""
     with Server() as server, server.client() as client, server.client() as other:
         client.put("person", "name", "Ada")
         client.put("person", "size", 180)
@@ -51,18 +53,18 @@ def test_nothing_is_brought_back_that_is_erased_meanwhile(is_restore, agent, mon
         deleted = tx.commit_ts
         read = client.get_many
 
-        def erased_behind_it(*arguments, **options):
-            found = read(*arguments, **options)
+        def read_then_erase(*arguments, **options):
+            records = read(*arguments, **options)
             other.erase("person", key="name", reason="she asked for it", wait_s=0)
-            return found
+            return records
 
-        monkeypatch.setattr(client, "get_many", erased_behind_it)
+        monkeypatch.setattr(client, "get_many", read_then_erase)
         with pytest.raises(ConflictError):
             client.restore(agent, at=seen) if is_restore else client.revert(agent, deleted)
         assert other.get(agent, "name") is None
 
 
-def test_no_merge_brings_back_what_the_target_erased_unless_told_to():
+def test_merge_treats_a_key_erased_in_the_target_as_a_conflict():
     with Server() as server, server.client() as client:
         client.put("ours", "customer", {"name": "Ada"})
         client.fork("ours", "theirs")
@@ -72,11 +74,11 @@ def test_no_merge_brings_back_what_the_target_erased_unless_told_to():
         with pytest.raises(MergeConflictError, match="customer"):
             client.merge("theirs", "ours")
         merge = client.merge("theirs", "ours", choose="target")
-        assert [one.key for one in merge.written] == ["new"]
+        assert [change.key for change in merge.written] == ["new"]
 
 
 @pytest.mark.parametrize("wait_s", [0, 30])
-def test_no_merge_brings_over_what_is_erased_meanwhile(wait_s):
+def test_merge_does_not_copy_a_concurrently_erased_value(wait_s):
     with Server() as server, server.client() as client, server.client() as other:
         client.put("ours", "plan", 0)
         client.fork("ours", "theirs")
@@ -90,23 +92,23 @@ def test_no_merge_brings_over_what_is_erased_meanwhile(wait_s):
             return ours + theirs
 
         merged = client.merge("theirs", "ours", resolve=decide)
-        assert [one.key for one in merged.written] == ["plan"]
+        assert [change.key for change in merged.written] == ["plan"]
         assert other.list_keys("ours") == ["plan"]
 
 
 def files_with(cluster, secret):
-    """The files of all nodes that hold these bytes."""
-    found = []
+    """Return the files of all nodes that contain these bytes."""
+    paths = []
     for path in cluster.folder.rglob("*"):
         try:
             if path.is_file() and secret in path.read_bytes():
-                found.append(str(path.relative_to(cluster.folder)))
+                paths.append(str(path.relative_to(cluster.folder)))
         except FileNotFoundError:
             continue
-    return found
+    return paths
 
 
-def test_no_disk_holds_an_erased_value_even_if_its_node_was_away(tmp_path, caplog):
+def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_path, caplog):
     caplog.set_level("INFO", "statehouse")
     secret = os.urandom(32)
     with LocalCluster(tmp_path) as cluster, cluster.client() as client:
@@ -118,9 +120,11 @@ def test_no_disk_holds_an_erased_value_even_if_its_node_was_away(tmp_path, caplo
         erased = client.erase("person", key="name", reason="she asked for it", wait_s=0)
         assert "n3" in erased.waiting
         assert f"commit_ts {erased.commit_ts}; waiting for the disks of" in caplog.text
-        ended = Shell(cluster)("erase", "person", "--key", "name", "--reason", "r", "--wait", "0.1")
-        assert ended.returncode == 1
-        assert "; waiting for the disks of n1, n2, n3" in ended.stderr
+        result = Shell(cluster)(
+            "erase", "person", "--key", "name", "--reason", "r", "--wait", "0.1"
+        )
+        assert result.returncode == 1
+        assert "; waiting for the disks of n1, n2, n3" in result.stderr
         cluster.restart(3)
 
         again = client.erase("person", key="name", reason="is it gone?", wait_s=60)

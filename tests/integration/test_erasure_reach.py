@@ -1,4 +1,4 @@
-"""An erasure reaches inherited values and earlier generations, and names the copies it leaves."""
+"""Erasure covers inherited values and earlier generations, and reports remaining copies."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def stored_values(client):
     return [op.value for event in client.replay() for op in event.operations if op.value]
 
 
-def test_erasing_a_fork_hides_what_it_inherited_and_names_the_parent(client):
+def test_erasing_a_fork_hides_inherited_values_and_reports_the_parent(client):
     client.put("thread", "customer", "555-0199")
     point = client.fork("thread", "copy").forked_at
     client.remove_agent("thread")
@@ -89,7 +89,7 @@ def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     assert stored_values(client) == [1]
 
 
-def test_a_restored_copy_that_is_newer_than_before_is_named(client):
+def test_rolled_back_copy_newer_than_the_cutoff_is_reported(client):
     first = client.put("person", "phone", "555-0199")
     second = client.put("person", "phone", "none")
     client.restore("person", first)
@@ -132,7 +132,7 @@ def test_removed_agents_are_listed_in_pages_so_that_they_can_be_erased(client):
 @pytest.mark.parametrize(
     ("agent", "prefix"), [("ada", "memory/"), ("", "memory/"), ("fork", ""), ("fork", "memory/")]
 )
-def test_a_watcher_receives_the_erasure_of_a_value_that_it_was_given(client, agent, prefix):
+def test_watcher_receives_the_erasure_of_a_value_it_has_seen(client, agent, prefix):
     written = client.put("ada", "memory/phone", "555-0199")
     forked = client.fork("ada", "fork").forked_at
     watch = client.watch(agent, prefix=prefix, after=0)
@@ -146,7 +146,7 @@ def test_a_watcher_receives_the_erasure_of_a_value_that_it_was_given(client, age
     assert event.operations[0].mark.covers("memory/phone", written)
 
 
-def test_a_cache_stays_exact_from_replay_alone(client):
+def test_cache_built_from_replay_stays_consistent(client):
     events = []
 
     def check_cache():
@@ -170,14 +170,14 @@ def test_a_cache_stays_exact_from_replay_alone(client):
     check_cache()
 
 
-def test_the_command_line_has_dry_runs_and_lists_removed_agents(
+def test_cli_supports_dry_runs_and_lists_removed_agents(
     server, client, agent_id, capsys, monkeypatch
 ):
     monkeypatch.setenv("STATEHOUSE_URL", server.url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
 
-    def output(*words):
-        assert run(list(words)) == 0
+    def output(*arguments):
+        assert run(list(arguments)) == 0
         return capsys.readouterr().out
 
     client.put("person", "phone", "555-0199")

@@ -1,4 +1,4 @@
-"""What is committed is told live, once each, by both clients, whatever happens to the nodes."""
+"""Watches and subscriptions deliver every commit once, on both clients and across failovers."""
 
 from __future__ import annotations
 
@@ -29,40 +29,40 @@ CLIENTS = pytest.mark.parametrize(
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as made:
-        yield made
+    with request.param(cluster.endpoints) as connection:
+        yield connection
 
 
 class TestWatch:
-    def test_it_tells_what_comes_and_how_far_it_is(self, client, agent_id):
+    def test_watch_yields_events_and_progress(self, client, agent_id):
         first = put(client, agent_id, "a/1", 1)
-        watching = client.watch(agent_id, prefix="a/", after=first - 1, progress=True)
-        assert next(watching).commit_ts == first
-        assert isinstance(next(watching), Progress)
+        watch = client.watch(agent_id, prefix="a/", after=first - 1, progress=True)
+        assert next(watch).commit_ts == first
+        assert isinstance(next(watch), Progress)
         put(client, agent_id, "b", 2)
         second = put(client, agent_id, "a/2", 2)
-        seen = next(item for item in watching if not isinstance(item, Progress))
-        assert (seen.commit_ts, [one.key for one in seen.operations]) == (second, ["a/2"])
-        watching.close()
+        seen = next(item for item in watch if not isinstance(item, Progress))
+        assert (seen.commit_ts, [op.key for op in seen.operations]) == (second, ["a/2"])
+        watch.close()
 
-    def test_from_now_begins_with_the_first_question(self, client, agent_id):
+    def test_watch_without_a_start_begins_at_the_first_read(self, client, agent_id):
         put(client, agent_id, "k", 1)
-        watching = client.watch(agent_id, progress=True)
+        watch = client.watch(agent_id, progress=True)
         seen: list[object] = []
-        thread = threading.Thread(target=lambda: seen.append(next_event(watching)))
+        thread = threading.Thread(target=lambda: seen.append(next_event(watch)))
         thread.start()
         numbers = itertools.count(2)
 
-        def told() -> bool:
+        def has_event() -> bool:
             put(client, agent_id, "k", next(numbers))
             return bool(seen)
 
-        eventually(told, what="an event that was committed after the watch began")
+        eventually(has_event, what="an event that was committed after the watch began")
         thread.join(30)
         assert seen[0].operations[0].value >= 2
-        watching.close()
+        watch.close()
 
-    def test_the_future_is_refused(self, client, agent_id):
+    def test_future_start_is_rejected(self, client, agent_id):
         with pytest.raises(FuturePointError):
             next(client.watch(agent_id, after=10**12))
 
@@ -72,7 +72,7 @@ def next_event(items):
 
 
 class TestSubscriptions:
-    def test_it_goes_on_behind_what_was_acknowledged(self, client, agent_id):
+    def test_subscription_resumes_after_the_acknowledged_event(self, client, agent_id):
         points = [put(client, agent_id, "k", number) for number in range(4)]
         with client.subscribe(agent_id, agent_id, start=0) as subscription:
             for event in itertools.islice(subscription, 2):
@@ -81,23 +81,23 @@ class TestSubscriptions:
         with client.subscribe(agent_id, agent_id) as subscription:
             seen = [event.commit_ts for event in itertools.islice(subscription, 2)]
         assert seen == points[2:]
-        (cursor,) = [one for one in client.cursors() if one.name == agent_id]
+        (cursor,) = [entry for entry in client.cursors() if entry.name == agent_id]
         assert (cursor.position, cursor.agent_id) == (points[1], agent_id)
         client.delete_cursor(agent_id)
         with pytest.raises(NotFoundError):
             client.delete_cursor(agent_id)
 
-    def test_of_two_readers_the_slower_one_notices(self, client, agent_id):
+    def test_slower_of_two_readers_gets_cursor_moved_error(self, client, agent_id):
         points = [put(client, agent_id, "k", number) for number in range(3)]
-        one = client.subscribe(agent_id, agent_id, start=0)
-        other = client.subscribe(agent_id, agent_id)
-        one.ack(points[0])
+        first = client.subscribe(agent_id, agent_id, start=0)
+        second = client.subscribe(agent_id, agent_id)
+        first.ack(points[0])
         with pytest.raises(CursorMovedError):
-            other.ack(points[1])
+            second.ack(points[1])
         assert issubclass(CursorMovedError, ConflictError)
-        one.ack(points[2])
+        first.ack(points[2])
 
-    def test_effects_happen_exactly_once_with_their_acknowledgement(self, client, agent_id):
+    def test_transactional_acknowledgement_gives_exactly_once_processing(self, client, agent_id):
         for number in range(5):
             put(client, agent_id, "k", number)
         counter = f"{agent_id}-counter"
@@ -117,14 +117,16 @@ class TestSubscriptions:
         count(second, 2 - 1)
         assert client.get_state(counter, "n").value == 5
 
-    def test_an_acknowledgement_wakes_no_watcher_of_the_namespace(self, client, agent_id):
-        inside = f"ns-{agent_id}"
-        with client.begin_transaction(namespace=inside) as tx:
+    def test_acknowledgement_does_not_appear_in_the_namespace_replay(self, client, agent_id):
+        namespace = f"ns-{agent_id}"
+        with client.begin_transaction(namespace=namespace) as tx:
             tx.write("a", "k", 1)
-        subscription = client.subscribe("all", namespace=inside, start=0)
+        subscription = client.subscribe("all", namespace=namespace, start=0)
         event = next(iter(subscription))
         subscription.ack(event)
-        assert [one.commit_ts for one in client.replay(namespace=inside)] == [event.commit_ts]
+        assert [entry.commit_ts for entry in client.replay(namespace=namespace)] == [
+            event.commit_ts
+        ]
 
 
 KILLS = 3
@@ -135,7 +137,7 @@ COMMITS_BETWEEN_KILLS = 30
 @CLIENTS
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_watch_and_a_subscription_outlive_leaders_without_gap_or_repeat(
+def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
     fresh_cluster: StartCluster, connect
 ) -> None:
     cluster = fresh_cluster(nodes=3)
@@ -163,7 +165,7 @@ def test_a_watch_and_a_subscription_outlive_leaders_without_gap_or_repeat(
                 return
 
     def subscribe() -> None:
-        # Each round is a reader that is restarted: what it acknowledged is behind it.
+        # Each iteration simulates a restarted reader that resumes after its last acknowledgement.
         while not (subscribed and done.is_set() and subscribed[-1] == committed[-1]):
             subscription = client.subscribe("reader", "a", start=0)
             for event in itertools.islice(subscription, 20):
@@ -189,7 +191,7 @@ def test_a_watch_and_a_subscription_outlive_leaders_without_gap_or_repeat(
             eventually(
                 lambda before=before: failures or len(committed) >= before + COMMITS_BETWEEN_KILLS,
                 timeout_s=60,
-                what="commits between two deaths",
+                what="commits between two leader kills",
             )
             leader = eventually(cluster.leader, what="a leader")
             cluster.kill(leader)

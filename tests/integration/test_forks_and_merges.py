@@ -1,4 +1,4 @@
-"""Forks go their own way and come together again, told alike by both clients on real nodes."""
+"""Forks and merges on a real cluster, with both the blocking and the asyncio client."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as made:
-        yield made
+    with request.param(cluster.endpoints) as connection:
+        yield connection
 
 
 class TestForksAndMerges:
     @pytest.fixture
     def forked(self, client, agent_id):
-        """A parent and a fork of it, both with keys of their own since."""
+        """Create a fork, change both it and its parent, and return the fork's ID."""
         with client.begin_transaction() as tx:
             for key in ("same", "ours", "theirs", "both", "gone"):
                 tx.write(agent_id, key, ["base"])
@@ -45,14 +45,14 @@ class TestForksAndMerges:
             tx.delete(fork, "gone")
         return fork
 
-    def test_a_fork_goes_its_own_way_and_its_parent_never_notices(self, client, agent_id, forked):
+    def test_fork_and_parent_diverge_independently(self, client, agent_id, forked):
         assert values_of(client, agent_id)["both"] == ["base", "ours"]
         assert values_of(client, forked)["ours"] == ["base"]
-        assert [one.version for one in client.history(forked, "both")] == [1, 2]
-        assert [one.agent_id for one in client.history(forked, "both")] == [agent_id, forked]
+        assert [item.version for item in client.history(forked, "both")] == [1, 2]
+        assert [item.agent_id for item in client.history(forked, "both")] == [agent_id, forked]
         assert client.lineage(forked).ancestry[0].parent_id == agent_id
-        assert [one.agent_id for one in client.lineage(agent_id).forks] == [forked]
-        assert {one.key for one in client.diff(agent_id, other=forked).keys} == {
+        assert [item.agent_id for item in client.lineage(agent_id).forks] == [forked]
+        assert {item.key for item in client.diff(agent_id, other=forked).keys} == {
             "ours",
             "theirs",
             "both",
@@ -60,7 +60,7 @@ class TestForksAndMerges:
             "gone",
         }
 
-    def test_a_conflict_stops_a_merge_and_nothing_is_written(self, client, agent_id, forked):
+    def test_conflict_aborts_the_merge_without_writing(self, client, agent_id, forked):
         before = values_of(client, agent_id)
         with pytest.raises(MergeConflictError) as raised:
             client.merge(forked, agent_id)
@@ -86,8 +86,10 @@ class TestForksAndMerges:
             ({"resolve": lambda *_: ABSENT}, None),
         ],
     )
-    def test_a_choice_decides_it(self, client, agent_id, forked, options, both):
-        told = client.merge(forked, agent_id, actor="merger", **options)
+    def test_conflict_is_resolved_by_strategy_or_callback(
+        self, client, agent_id, forked, options, both
+    ):
+        merge = client.merge(forked, agent_id, actor="merger", **options)
         expected = {
             "same": ["base"],
             "ours": ["ours"],
@@ -98,11 +100,11 @@ class TestForksAndMerges:
         assert values_of(client, agent_id) == {
             key: value for key, value in expected.items() if value is not None
         }
-        (event,) = client.replay(agent_id, told.commit_ts, told.commit_ts)
+        (event,) = client.replay(agent_id, merge.commit_ts, merge.commit_ts)
         assert event.metadata.actor == "merger"
         assert event.metadata.extra["merge.source"] == forked
 
-    def test_a_second_merge_brings_only_what_came_since(self, client, agent_id, forked):
+    def test_second_merge_applies_only_newer_changes(self, client, agent_id, forked):
         first = client.merge(forked, agent_id, choose="target")
         again = client.merge(forked, agent_id)
         assert (again.written, again.commit_ts) == ((), None)
@@ -116,44 +118,44 @@ class TestForksAndMerges:
         assert values_of(client, agent_id)["both"] == ["later"]
         assert values_of(client, agent_id)["same"] == ["mine"]
 
-    def test_a_merge_the_other_way_follows_from_there(self, client, agent_id, forked):
+    def test_reverse_merge_uses_the_previous_merge_as_its_base(self, client, agent_id, forked):
         client.merge(forked, agent_id, choose="source")
         put(client, agent_id, "ours", ["newer"])
         back = client.merge(agent_id, forked)
-        assert {one.key for one in back.written} == {"ours"}
+        assert {item.key for item in back.written} == {"ours"}
         assert values_of(client, forked) == values_of(client, agent_id)
         assert not client.diff(agent_id, other=forked)
 
-    def test_siblings_meet_where_they_parted(self, client, agent_id, forked):
+    def test_siblings_merge_from_their_common_ancestor(self, client, agent_id, forked):
         sibling = f"{agent_id}-sibling"
-        parting = client.lineage(forked).ancestry[0].commit_ts
-        client.fork(agent_id, sibling, parting)
+        fork_point = client.lineage(forked).ancestry[0].commit_ts
+        client.fork(agent_id, sibling, fork_point)
         put(client, sibling, "sibling", 1)
-        told = client.merge(sibling, forked)
-        assert (told.base_agent_id, told.base_ts) == (agent_id, parting)
+        merge = client.merge(sibling, forked)
+        assert (merge.base_agent_id, merge.base_ts) == (agent_id, fork_point)
         assert values_of(client, forked)["sibling"] == 1
         assert values_of(client, forked)["ours"] == ["base"]
 
-    def test_a_writer_meanwhile_makes_it_begin_anew(self, client, agent_id, forked):
-        asked: list[object] = []
+    def test_concurrent_write_makes_the_merge_retry(self, client, agent_id, forked):
+        calls: list[object] = []
 
         def resolve(key, base, ours, theirs):
-            if not asked:
+            if not calls:
                 with Statehouse(client._config.endpoints) as other:
                     put(other, agent_id, "both", ["moved"])
-            asked.append(ours)
+            calls.append(ours)
             return [*ours, "merged"]
 
         client.merge(forked, agent_id, resolve=resolve)
-        assert asked == [["base", "ours"], ["moved"]]
+        assert calls == [["base", "ours"], ["moved"]]
         assert values_of(client, agent_id)["both"] == ["moved", "merged"]
 
-    def test_what_cannot_be_is_refused(self, client, agent_id, forked):
+    def test_invalid_forks_and_merges_are_rejected(self, client, agent_id, forked):
         with pytest.raises(AgentExistsError):
             client.fork(agent_id, forked)
         with pytest.raises(AgentNotFoundError):
-            client.fork(f"{agent_id}-nobody", f"{agent_id}-new")
-        put(client, f"{agent_id}-stranger", "k", 1)
+            client.fork(f"{agent_id}-missing", f"{agent_id}-new")
+        put(client, f"{agent_id}-unrelated", "k", 1)
         with pytest.raises(UnrelatedAgentsError):
-            client.merge(f"{agent_id}-stranger", agent_id)
+            client.merge(f"{agent_id}-unrelated", agent_id)
         assert client.merge(agent_id, agent_id).commit_ts is None

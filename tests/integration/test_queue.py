@@ -1,4 +1,4 @@
-"""Each task is done once, by whoever lives to do it."""
+"""The task queue completes each task exactly once, even if workers die."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from statehouse import LeaseLostError, NoLeaderError, Queue, Statehouse
 
 @pytest.fixture(scope="module")
 def client(cluster):
-    with closing(Statehouse(cluster.endpoints)) as made:
-        yield made
+    with closing(Statehouse(cluster.endpoints)) as connection:
+        yield connection
 
 
-def test_the_oldest_comes_first_and_ends_with_its_result(client, agent_id):
+def test_tasks_are_claimed_in_fifo_order_and_completed_with_their_result(client, agent_id):
     queue = Queue(client, agent_id)
     for number in range(3):
         queue.put({"number": number})
@@ -49,7 +49,7 @@ def test_many_workers_do_each_task_once(client, agent_id):
     assert sorted(results) == list(range(40))
 
 
-def test_a_task_that_is_not_done_is_given_back_and_put_aside_in_the_end(client, agent_id):
+def test_unfinished_task_is_released_and_dead_lettered_after_the_last_attempt(client, agent_id):
     queue = Queue(client, agent_id, attempts=2)
     key = queue.put("impossible")
     for attempt in (1, 2):
@@ -59,7 +59,7 @@ def test_a_task_that_is_not_done_is_given_back_and_put_aside_in_the_end(client, 
     assert client.get(agent_id, f"failed/{key}") == {"task": "impossible", "attempts": 2}
 
 
-def test_a_task_that_could_not_be_begun_is_free_at_once(client, agent_id, monkeypatch):
+def test_task_is_released_immediately_if_claiming_fails(client, agent_id, monkeypatch):
     queue = Queue(client, agent_id, ttl=60)
     queue.put("late")
 
@@ -74,7 +74,7 @@ def test_a_task_that_could_not_be_begun_is_free_at_once(client, agent_id, monkey
     assert queue.claim().value == "late"
 
 
-def test_a_worker_that_lost_its_task_ends_nothing(client, agent_id):
+def test_worker_that_lost_its_lease_cannot_complete_the_task(client, agent_id):
     queue = Queue(client, agent_id)
     queue.put("slow")
     task = queue.claim()
@@ -98,7 +98,7 @@ with Statehouse() as client:
 """
 
 
-def test_the_task_of_a_dead_worker_is_free_again(cluster, client, agent_id):
+def test_task_of_a_dead_worker_is_redelivered(cluster, client, agent_id):
     queue = Queue(client, agent_id)
     queue.put("important")
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}

@@ -1,4 +1,4 @@
-"""scripts/quickstart, as somebody runs it who has Python and a fresh checkout and nothing else."""
+"""scripts/quickstart works with nothing but Python and a fresh checkout."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ TIME_MAX_S = 280
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIME_MAX_S + 60)
-def test_it_holds_on_a_fresh_checkout_and_leaves_nothing_behind(tmp_path):
-    checkout = tmp_path / "statehouse"  # as git names it
+def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
+    checkout = tmp_path / "statehouse"  # the name that git clone uses
     shutil.copytree(
         ROOT, checkout, ignore=shutil.ignore_patterns(".*", "*.egg-info", "__pycache__", "build")
     )
-    # As a first attempt leaves it on a Debian without python3-venv.
+    # A failed first attempt on Debian without python3-venv leaves such an environment.
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", checkout / ".venv"], check=True)
     before = _files(checkout)
     scratch = tmp_path / "scratch"
@@ -29,7 +29,7 @@ def test_it_holds_on_a_fresh_checkout_and_leaves_nothing_behind(tmp_path):
     environment = {**os.environ, "TMPDIR": str(scratch)}
     environment.pop("VIRTUAL_ENV", None)
     quickstart = checkout / "scripts" / "quickstart"
-    ended = subprocess.run(
+    result = subprocess.run(
         [quickstart],
         env=environment,
         capture_output=True,
@@ -37,31 +37,31 @@ def test_it_holds_on_a_fresh_checkout_and_leaves_nothing_behind(tmp_path):
         check=False,
         timeout=TIME_MAX_S,
     )
-    assert ended.returncode == 0, f"{ended.stdout}\n{ended.stderr}"
-    assert "each exactly once, the same on all three nodes" in ended.stdout
+    assert result.returncode == 0, f"{result.stdout}\n{result.stderr}"
+    assert "each exactly once, the same on all three nodes" in result.stdout
     assert list(scratch.iterdir()) == []
-    assert _processes_about(scratch) == []
+    assert _processes_using(scratch) == []
     assert _files(checkout) == before
-    # Programs beside the checkout import the package, not the folder.
-    beside = [checkout / ".venv" / "bin" / "python", "-c", "from statehouse import Statehouse"]
-    subprocess.run(beside, cwd=tmp_path, check=True)
+    # A script next to the checkout must import the package, not the checkout directory.
+    command = [checkout / ".venv" / "bin" / "python", "-c", "from statehouse import Statehouse"]
+    subprocess.run(command, cwd=tmp_path, check=True)
     # A second run installs nothing.
     install = [sys.executable, checkout / "scripts" / "environment.py"]
     assert subprocess.run(install, capture_output=True, check=True).stdout == b""
 
 
 def _files(checkout: Path) -> set[str]:
-    found = (path.relative_to(checkout) for path in checkout.rglob("*") if path.is_file())
-    return {str(path) for path in found if not {".venv", "__pycache__"} & set(path.parts)}
+    paths = (path.relative_to(checkout) for path in checkout.rglob("*") if path.is_file())
+    return {str(path) for path in paths if not {".venv", "__pycache__"} & set(path.parts)}
 
 
-def _processes_about(folder: Path) -> list[str]:
-    found = []
+def _processes_using(folder: Path) -> list[str]:
+    processes = []
     for command_line in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            words = command_line.read_bytes()
+            arguments = command_line.read_bytes()
         except OSError:
             continue
-        if str(folder).encode() in words:
-            found.append(words.decode(errors="replace"))
-    return found
+        if str(folder).encode() in arguments:
+            processes.append(arguments.decode(errors="replace"))
+    return processes
