@@ -1,61 +1,62 @@
-"""Runs the raft thread and carries requests to it: the public face of this package.
+"""The public interface of this package: runs the raft thread and passes requests to it.
 
-Any thread may propose, read and change members. Requests wait in an inbox until the raft thread
-takes them; `deliver` gets the outcomes of each round together. An exception on the raft thread ends
-the node (`on_fatal`), since nothing uncertain may be acknowledged. It must not know what commands
-mean, nor Raft's rules.
+Any thread may propose commands, read, and change the membership. Requests are queued until the raft
+thread takes them, and their outcomes are delivered in batches. An exception on the raft thread is
+fatal to the node, because it could otherwise acknowledge writes in an unknown state. Commands are
+opaque here, and the Raft algorithm itself is in raft/node.py.
 """
-
-from __future__ import annotations
 
 import math
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TypeVar
 
 from statehouse_cluster.interfaces import (
+    AddProgress,
+    Deliver,
     Member,
     MembershipRejectedError,
     MemberStatus,
     NotLeaderError,
     Outcome,
     Role,
+    StateMachine,
     Status,
+    Ticket,
 )
 from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change
+from statehouse_cluster.raft.node import RaftNode
+from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.startup import Parts, StartupStoppedError, start_parts
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+_CALL_TIMEOUT_S = 10.0
+_CONNECT_WAIT_S = 1.0
+_CONNECT_POLL_S = 0.02
+_TIMER_INTERVAL_S = 0.01
+"""The minimum interval between runs of the connection and snapshot timers."""
 
-    from statehouse_cluster.interfaces import AddProgress, Deliver, StateMachine, Ticket
-    from statehouse_cluster.raft.engine import Engine
-    from statehouse_cluster.raft.state import Standing
-    from statehouse_cluster.settings import ClusterSettings
-
-_CALL_S = 10.0
-_LINK_S = 1.0
-_LINK_PAUSE_S = 0.02
-_TIMERS_S = 0.01
-"""How often the timers of links and snapshots run, at most."""
-
-_PROGRESS_S = 600.0
-"""How often a leader stores how far its followers have acknowledged."""
+_PROGRESS_INTERVAL_S = 600.0
+"""How often a leader persists what its followers have acknowledged."""
 
 _T = TypeVar("_T")
 
 
 class Consensus:
-    """One node of a cluster that agrees on one log.
+    """One member of a cluster that replicates a log.
 
-    deliver: gets the outcomes of `propose_all` and `barrier`, on the raft thread; must not block.
-    on_status: gets each newly published status, on the raft thread; must not block.
-    on_fatal: gets the error that ended the raft thread; the process must not go on serving.
-    report: gets lines for the log.
+    Args:
+        settings: The node's name, addresses, data directory and limits.
+        machine: The state machine that committed commands are applied to.
+        deliver: Receives the outcomes of `propose_all` and `barrier`. Runs on the raft thread and
+            must not block.
+        on_status: Receives each new status. Runs on the raft thread and must not block.
+        on_fatal: Receives the error that stopped the raft thread. The process must stop serving.
+        report: Receives log messages.
     """
 
     def __init__(
@@ -74,57 +75,61 @@ class Consensus:
         self._on_status = on_status
         self._on_fatal = on_fatal
         self._report = report
-        self._inbox: deque[Callable[[Engine], None]] = deque()
+        self._inbox: deque[Callable[[RaftNode], None]] = deque()
         self._commands: deque[tuple[bytes, Ticket]] = deque()
         self._readers: deque[Ticket] = deque()
         self._wake: Callable[[], None] = lambda: None
         self._stop = threading.Event()
         self._parts: Parts | None = None
-        self._status = _unknown(settings)
+        self._status = _initial_status(settings)
         self._published_at = 0.0
-        self._heard_at = -math.inf
-        self._standing: Standing | None = None
+        self._leader_seen_at = -math.inf
+        self._status_key: tuple[object, ...] | None = None
         self._timers_due_at = 0.0
         self._progress_due_at = 0.0
         self._thread = threading.Thread(target=self._run, name="raft", daemon=True)
 
-    # -- Any thread
+    # -- Called from any thread
 
     def start(self) -> None:
-        """Starts the raft thread and returns at once; `status` shows its progress."""
+        """Start the raft thread and return at once. `status` shows its progress."""
         self._thread.start()
 
     def status(self) -> Status:
-        """The latest published status."""
+        """Return the latest published status."""
         return self._status
 
     def clocks_ahead_s(self) -> dict[str, float]:
-        """How far the wall clock of each follower is ahead of this leader's, in seconds."""
+        """Return how far each follower's wall clock is ahead of this leader's, in seconds."""
         return {} if self._parts is None else self._parts.engine.clocks_ahead_s()
 
     def leader_silent_s(self) -> float:
-        """How long this node has neither led nor heard a leader; infinite: not since its start."""
-        return time.monotonic() - self._heard_at
+        """Return the seconds since this node last had a live leader, or infinity if never."""
+        return time.monotonic() - self._leader_seen_at
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Ticket]]) -> None:
-        """Proposes commands. The outcome of each is its result; NotLeaderError or OverloadedError
-        if it was not proposed; or OutcomeUnknownError."""
+        """Propose (command, ticket) pairs.
+
+        Each outcome is the command's result, or an error. NotLeaderError and OverloadedError mean
+        that it will not be applied; OutcomeUnknownError means that it may be.
+        """
         self._commands.extend(proposals)
         self._wake()
 
     def barrier(self, ticket: Ticket) -> None:
-        """Requests a linearizable read point: the applied index, or NotLeaderError."""
+        """Request a linearizable read. The outcome is the applied index, or NotLeaderError."""
         self._readers.append(ticket)
         self._wake()
 
-    def call(self, action: Callable[[Engine], _T]) -> _T:
-        """Runs an action on the raft thread between two rounds and returns its result; blocks.
+    def call(self, action: Callable[[RaftNode], _T]) -> _T:
+        """Run `action` on the raft thread between two ticks, and return its result.
 
-        After a TimeoutError it still runs, in its turn.
+        Raises:
+            TimeoutError: The raft thread is busy. The action stays queued and will still run.
         """
         reply: Future[_T] = Future()
 
-        def run(engine: Engine) -> None:
+        def run(engine: RaftNode) -> None:
             try:
                 reply.set_result(action(engine))
             except Exception as error:
@@ -132,73 +137,84 @@ class Consensus:
 
         self._inbox.append(run)
         self._wake()
-        return reply.result(_CALL_S)
+        return reply.result(_CALL_TIMEOUT_S)
 
-    def forget_log(self, index: int) -> None:
-        """Removes log entries up to `index` from this disk; `status` shows when that is done.
+    def erase_log(self, index: int) -> None:
+        """Schedule the removal of log entries up to `index` from disk. `status` shows when it ends.
 
-        Call it when the state machine can do without them. Blocks until the raft thread knows.
+        Call this only once the state machine no longer needs them. Blocks until the raft thread has
+        accepted the request.
         """
-        self.call(lambda engine: engine.forget_log(index))
+        self.call(lambda engine: engine.erase_log(index))
 
     def add_member(self, peer_address: str, progress: Callable[[AddProgress], None]) -> Member:
-        """Adds the node that waits at an address: it catches up, then votes. Blocks until then.
+        """Add the node waiting at `peer_address`. Blocks until it has caught up and is a voter.
 
-        Raises NotLeaderError, MembershipBusyError, MembershipRejectedError or OutcomeUnknownError.
+        Raises:
+            NotLeaderError: This node is not the leader.
+            MembershipBusyError: Another change is in progress.
+            MembershipRejectedError: The node cannot be added.
+            OutcomeUnknownError: Leadership was lost, and the change may still commit.
         """
         return learner.add_member(self, self._require_parts(), peer_address, progress)
 
     def remove_member(self, name: str) -> None:
-        """Removes a member and its disk for good; blocks until that is committed.
+        """Remove a member permanently. Blocks until the change is committed.
 
-        Raises NotLeaderError, MembershipBusyError, MembershipRejectedError (removing the leader
-        itself: transfer first) or OutcomeUnknownError.
+        Raises the same errors as `add_member`. To remove the leader, transfer leadership first.
         """
         self.change(Change.REMOVE, Member(name, "", "", ""))
 
     def change(self, change: Change, member: Member) -> None:
-        """Proposes one membership change; blocks until it is committed."""
-        ended: Future[None] = Future()
-        self.call(lambda engine: engine.change(change, member, ended))
-        ended.result()
+        """Propose one membership change, and block until it is committed."""
+        future: Future[None] = Future()
+        self.call(lambda engine: engine.change(change, member, future))
+        future.result()
 
     def transfer(self, name: str | None) -> Member:
-        """Hands leadership to a member, by default to the one that is level; blocks until then.
+        """Transfer leadership to a member, by default the most up-to-date one, and return it.
 
-        Raises NotLeaderError, MembershipBusyError or MembershipRejectedError.
+        Raises:
+            NotLeaderError: This node is not the leader.
+            MembershipBusyError: Another transfer is in progress.
+            MembershipRejectedError: The target is not a connected member, or did not take over.
         """
         if name is not None and name != self._settings.name:
-            self._await_link(name)
-        ended: Future[str] = Future()
-        self.call(lambda engine: engine.transfer(name, ended))
-        target = ended.result()
+            self._await_connection(name)
+        future: Future[str] = Future()
+        self.call(lambda engine: engine.transfer(name, future))
+        target = future.result()
         member = self.call(lambda engine: engine.configuration().get(target))
         if member is None:
-            raise MembershipRejectedError(f"{target} is no member any more")
+            raise MembershipRejectedError(f"{target} is no longer a member")
         return member
 
-    def _await_link(self, name: str) -> None:
-        """Gives a member that has just joined, or started, a moment to be connected."""
-        give_up_at = time.monotonic() + _LINK_S
-        while time.monotonic() < give_up_at and self.call(
+    def _await_connection(self, name: str) -> None:
+        """Wait briefly for a member that has just joined or started to connect."""
+        deadline = time.monotonic() + _CONNECT_WAIT_S
+        while time.monotonic() < deadline and self.call(
             lambda engine: engine.configuration().get(name) and not engine.is_connected(name)
         ):
-            time.sleep(_LINK_PAUSE_S)
+            time.sleep(_CONNECT_POLL_S)
 
-    def stop(self, *, hand_over: bool, timeout_s: float) -> None:
-        """Ends the raft thread; a leader with followers hands its leadership over first."""
-        give_up_at = time.monotonic() + timeout_s
-        if hand_over and self._status.role is Role.LEADER and len(self._status.members) > 1:
+    def stop(self, *, transfer_leadership: bool, timeout_s: float) -> None:
+        """Stop the raft thread. If requested, a leader first tries to transfer leadership."""
+        deadline = time.monotonic() + timeout_s
+        if (
+            transfer_leadership
+            and self._status.role is Role.LEADER
+            and len(self._status.members) > 1
+        ):
             try:
                 self.transfer(None)
             except Exception as error:  # The node stops anyway.
-                self._report(f"leadership was not handed over: {error or type(error).__name__}")
+                self._report(f"leadership transfer failed: {error or type(error).__name__}")
         self._stop.set()
         self._wake()
         if self._thread.is_alive():
-            self._thread.join(max(0.0, give_up_at - time.monotonic()))
+            self._thread.join(max(0.0, deadline - time.monotonic()))
 
-    # -- The raft thread
+    # -- Called on the raft thread
 
     def _run(self) -> None:
         try:
@@ -208,46 +224,46 @@ class Consensus:
             self._wake = self._parts.wakeup.set
             engine = self._parts.engine
             self._parts.gate.before_wait = partial(self._before_wait, self._parts)
-            engine.before_flush = lambda: self._hand_out(engine.take_outcomes())
+            engine.before_flush = lambda: self._deliver_outcomes(engine.take_outcomes())
             try:
                 while not self._stop.is_set():
-                    self._round(self._parts)
+                    self._tick(self._parts)
             finally:
-                self._end(self._parts)
+                self._shut_down(self._parts)
         except StartupStoppedError:
             return
         except BaseException as error:
             self._on_fatal(error)
 
-    def _round(self, parts: Parts) -> None:
+    def _tick(self, parts: Parts) -> None:
         engine = parts.engine
         self._take_requests(engine)
         engine.step(self._settings.timing.heartbeat_s)
         now = time.monotonic()
         if now >= self._timers_due_at:
-            self._timers_due_at = now + _TIMERS_S
+            self._timers_due_at = now + _TIMER_INTERVAL_S
             parts.links.tick()
             parts.snapshots.tick()
         if now >= self._progress_due_at:
-            self._progress_due_at = now + _PROGRESS_S
+            self._progress_due_at = now + _PROGRESS_INTERVAL_S
             parts.admission.note_progress()
         parts.install_fetched()
         parts.note_removal()
-        self._hand_out(engine.take_outcomes())
+        self._deliver_outcomes(engine.take_outcomes())
         self._publish(parts, now)
 
     def _before_wait(self, parts: Parts) -> float:
         engine = parts.engine
-        self._hand_out(engine.take_outcomes())
+        self._deliver_outcomes(engine.take_outcomes())
         if engine.awaits_disk:
             return 0.0 if self._take_readers(engine) else math.inf
         if engine.has_work() or self._inbox or self._commands or self._readers:
             return 0.0
         if not parts.links.is_settled:
             return self._settings.timing.poll_s
-        return engine.rest_s()
+        return engine.idle_s()
 
-    def _take_requests(self, engine: Engine) -> None:
+    def _take_requests(self, engine: RaftNode) -> None:
         while self._inbox:
             self._inbox.popleft()(engine)
         if self._commands:
@@ -255,49 +271,52 @@ class Consensus:
             engine.propose_all(commands)
         self._take_readers(engine)
 
-    def _take_readers(self, engine: Engine) -> bool:
+    def _take_readers(self, engine: RaftNode) -> bool:
         tickets = [self._readers.popleft() for _ in range(len(self._readers))]
         if tickets:
             engine.read(tickets)
         return bool(tickets)
 
-    def _hand_out(self, outcomes: list[Outcome]) -> None:
+    def _deliver_outcomes(self, outcomes: list[Outcome]) -> None:
         if not outcomes:
             return
-        outside: list[Outcome] = []
+        external: list[Outcome] = []
         for outcome in outcomes:
-            # Futures are this class's own tickets: membership changes and transfers.
+            # Futures are this class's own tickets, for membership changes and transfers.
             if not isinstance(outcome.ticket, Future):
-                outside.append(outcome)
+                external.append(outcome)
             elif outcome.error is not None:
                 outcome.ticket.set_exception(outcome.error)
             else:
                 outcome.ticket.set_result(outcome.result)
-        if outside:
-            self._deliver(outside)
+        if external:
+            self._deliver(external)
 
     def _publish(self, parts: Parts, now: float) -> None:
-        # Indexes move with every round. A status without other changes may wait a little.
-        standing = parts.engine.standing()
-        if standing == self._standing and now < self._published_at + self._settings.timing.status_s:
+        # Indexes change with almost every tick, so such updates are rate-limited.
+        status_key = parts.engine.status_key()
+        if (
+            status_key == self._status_key
+            and now < self._published_at + self._settings.timing.status_s
+        ):
             return
-        self._published_at, self._standing = now, standing
-        if parts.engine.hears_leader():
-            self._heard_at = now
+        self._published_at, self._status_key = now, status_key
+        if parts.engine.has_live_leader():
+            self._leader_seen_at = now
         status = _status(parts)
         if status != self._status:
             self._status = status
             self._on_status(status)
 
-    def _end(self, parts: Parts) -> None:
-        """Answers all waiting requests, whatever ended the thread."""
+    def _shut_down(self, parts: Parts) -> None:
+        """Fail all outstanding requests, whatever stopped the thread."""
         parts.close()
         parts.engine.mark_stopped()
-        self._hand_out(parts.engine.take_outcomes())
-        unread = [Outcome(ticket, error=NotLeaderError()) for _, ticket in self._commands]
-        unread += [Outcome(ticket, error=NotLeaderError()) for ticket in self._readers]
-        if unread:
-            self._deliver(unread)
+        self._deliver_outcomes(parts.engine.take_outcomes())
+        unsent = [Outcome(ticket, error=NotLeaderError()) for _, ticket in self._commands]
+        unsent += [Outcome(ticket, error=NotLeaderError()) for ticket in self._readers]
+        if unsent:
+            self._deliver(unsent)
 
     def _require_parts(self) -> Parts:
         if self._parts is None:
@@ -305,7 +324,7 @@ class Consensus:
         return self._parts
 
 
-def _unknown(settings: ClusterSettings) -> Status:
+def _initial_status(settings: ClusterSettings) -> Status:
     return Status(
         name=settings.name,
         uuid="",
@@ -342,7 +361,7 @@ def _status(parts: Parts) -> Status:
                 voter=voter,
                 connected=engine.is_connected(member.name),
                 match_index=engine.match_index(member.name),
-                has_room=engine.has_room(member.name),
+                has_room=engine.has_disk_space(member.name),
                 problem=parts.snapshots.problem(member.name),
                 level=engine.level_of(member),
             )
@@ -356,5 +375,5 @@ def _status(parts: Parts) -> Status:
     )
 
 
-def _find(name: str, known: list[tuple[Member, Any]]) -> Member | None:
+def _find(name: str, known: list[tuple[Member, bool]]) -> Member | None:
     return next((member for member, _ in known if member.name == name), None)

@@ -18,9 +18,9 @@ from statehouse_cluster.disk.record import WITHOUT_JOURNAL
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_cluster.raft.configuration import (
     Configuration,
+    apply_changes,
     decode_configuration,
     encode_configuration,
-    fold,
 )
 from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP
 
@@ -117,7 +117,7 @@ def configuration_on_disk(journal: Journal, applied: int, stored: bytes) -> Conf
     first = max(applied + 1, journal.first_index)
     entries = journal.view(first, max(first, journal.last_index + 1))
     changes = [entry.payload[1:] for entry in entries if entry.payload[:1] == MEMBERSHIP]
-    return fold(decode_configuration(stored) if stored else Configuration(), changes)
+    return apply_changes(decode_configuration(stored) if stored else Configuration(), changes)
 
 
 def make_sole_member(journal: Journal, machine: StateMachine, member: Member) -> None:

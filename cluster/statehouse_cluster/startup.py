@@ -25,9 +25,9 @@ from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller, WaitGate, Wakeup, offload
 from statehouse_cluster.network.probe import ProbeError, open_stream
-from statehouse_cluster.raft import pinned
+from statehouse_cluster.raft import version_check
 from statehouse_cluster.raft.configuration import Configuration
-from statehouse_cluster.raft.engine import Engine
+from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.recovery import (
     InstallNote,
     bootstrap,
@@ -66,7 +66,7 @@ class Parts:
 
     settings: ClusterSettings
     identity: Identity
-    engine: Engine
+    engine: RaftNode
     journal: Journal
     links: PeerLinks
     snapshots: SnapshotTransfer
@@ -143,7 +143,7 @@ def start_parts(
     Raises StartupStoppedError, StartupError, BootstrapError, IdentityError,
     JournalCorruptError, DivergedError or OSError; each says in words what happened and what to do.
     """
-    pinned.check()
+    version_check.check()
     identity = identify(settings)
     listener = _listen(settings)
     try:
@@ -289,13 +289,13 @@ def _assemble(
         report=report,
         reserve_bytes=settings.bounds.disk_reserve_bytes,
     )
-    engine = Engine(
+    engine = RaftNode(
         offload=partial(offload, wakeup),
         name=identity.name,
         uuid=identity.uuid,
         journal=journal,
         machine=machine,
-        founding=Configuration(identity.bound_members),
+        initial_configuration=Configuration(identity.bound_members),
         links=links,
         poller=gate,
         snapshots=snapshots,

@@ -79,7 +79,7 @@ def _consensus(data: Path, settings: dict[str, Any], *, seconds: int) -> Iterato
         eventually(lambda: consensus.status().ready, what="a leader")
         yield InProcessNode(consensus, limiter)
     finally:
-        consensus.stop(hand_over=False, timeout_s=_WAIT_S)
+        consensus.stop(transfer_leadership=False, timeout_s=_WAIT_S)
         files.close()
 
 

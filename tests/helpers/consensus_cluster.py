@@ -149,8 +149,8 @@ class Node:
     def leads(self) -> bool:
         return self.consensus.status().ready
 
-    def stop(self, *, hand_over: bool = False) -> None:
-        self.consensus.stop(hand_over=hand_over, timeout_s=60)
+    def stop(self, *, transfer_leadership: bool = False) -> None:
+        self.consensus.stop(transfer_leadership=transfer_leadership, timeout_s=60)
         self.directory.close()
 
 

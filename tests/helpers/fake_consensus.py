@@ -69,7 +69,7 @@ class FakeConsensus:
     def start(self):
         self.lead()
 
-    def stop(self, *, hand_over, timeout_s):
+    def stop(self, *, transfer_leadership, timeout_s):
         self.stopped = True
 
     def status(self):

@@ -437,7 +437,7 @@ def test_invalid_membership_changes_are_rejected(unharmed, cluster, client, fres
             client.remove_member(name)
         with pytest.raises(StatehouseError):
             client.transfer_leadership(name)
-    with pytest.raises(MembershipError, match="n9 is none of the other members"):
+    with pytest.raises(MembershipError, match="n9 is not one of the other members"):
         client.transfer_leadership("n9")
     assert [member.name for member in client.cluster_status().members] == ["n1", "n2", "n3"]
 

@@ -72,7 +72,7 @@ class Checker:
     def _must_hold_all(self, name: str, term: int, log: RaftLog) -> None:
         """What was committed by an earlier term is in the log of every later leader."""
         index, entry_term, committed_by = self.furthest
-        if committed_by < term and log.first_index <= index and not log.holds(index, entry_term):
+        if committed_by < term and log.first_index <= index and not log.contains(index, entry_term):
             raise Violation(
                 f"{name} leads in term {term} without the committed entry {index} of term "
                 f"{entry_term}"

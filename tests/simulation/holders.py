@@ -32,7 +32,7 @@ from tests.simulation.history_rows import NAMESPACE
 
 if TYPE_CHECKING:
     from statehouse_cluster.interfaces import Outcome
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
     from statehouse_server.core.apply.timers import LeaseRow
     from statehouse_server.core.model import EventBody
 
@@ -143,7 +143,7 @@ class SimulatedEndings:
         self._known: dict[bytes, LeaseRow] = {}
         self._look_at = 0.0
 
-    def look(self, engine: Engine, now: float) -> None:
+    def look(self, engine: RaftNode, now: float) -> None:
         """Proposes the end of what is over, now and then."""
         if not engine.is_ready():
             self._leases = None

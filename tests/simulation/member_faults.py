@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from statehouse_cluster.interfaces import Outcome
     from statehouse_cluster.raft.configuration import Configuration
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
 
     from tests.simulation.clients import Request
     from tests.simulation.disk import SimulatedDisk
@@ -111,7 +111,7 @@ class MemberFaults:
         return node
 
     def _learn(
-        self, leader: SimulatedNode, engine: Engine, node: SimulatedNode, request: Request
+        self, leader: SimulatedNode, engine: RaftNode, node: SimulatedNode, request: Request
     ) -> None:
         """As learner.py does: replicate, and let it vote once it is near."""
         del self._world.clients.open[request]
@@ -126,7 +126,7 @@ class MemberFaults:
         )
 
     def _look(
-        self, leader: SimulatedNode, engine: Engine, member: Member, give_up_at: float
+        self, leader: SimulatedNode, engine: RaftNode, member: Member, give_up_at: float
     ) -> None:
         if leader.engine is not engine or member.name not in engine.learners():
             self._learning = None
@@ -252,7 +252,9 @@ class MemberFaults:
             self._world.restart_later(node)
             self._world.at(self._world.now + self._random.uniform(2.0, 8.0), self._remove)
 
-    def _all_remember_more(self, engine: Engine, node: SimulatedNode, copy: SimulatedDisk) -> bool:
+    def _all_remember_more(
+        self, engine: RaftNode, node: SimulatedNode, copy: SimulatedDisk
+    ) -> bool:
         """Whether each other member has seen a start of the disk that its copy knows nothing of.
 
         If those that have are down together with the disk, more is lost than a cluster bears.
@@ -277,7 +279,7 @@ class MemberFaults:
         if node is not None:
             self._copy_elsewhere(leader.engine, node)
 
-    def _copy_elsewhere(self, engine: Engine, node: SimulatedNode) -> None:
+    def _copy_elsewhere(self, engine: RaftNode, node: SimulatedNode) -> None:
         members = engine.configuration().members
         if not node.is_up or len(members) < 2 or self._copies >= _COPIES_MAX:
             return
@@ -301,7 +303,7 @@ class MemberFaults:
         node = self._world.node_of(member)
         return node is None or node.machine.position().index > 0
 
-    def _can_lose_one(self, engine: Engine) -> bool:
+    def _can_lose_one(self, engine: RaftNode) -> bool:
         """Whether the cluster keeps all data without any one disk."""
         configuration = engine.configuration()
         changing = any(request.kind.endswith("a member") for request in self._world.clients.open)

@@ -18,12 +18,9 @@ from unittest import mock
 from statehouse_cluster import startup
 from statehouse_cluster.membership import admission, rollback_detection
 from statehouse_cluster.raft import rules
-from statehouse_cluster.raft.barrier import ReadIndex
-from statehouse_cluster.raft.engine import Engine
-from statehouse_cluster.raft.leadership import Leadership
 from statehouse_cluster.raft.log import RaftLog
-from statehouse_cluster.raft.replication import Replication
-from statehouse_cluster.raft.state import RaftState
+from statehouse_cluster.raft.node import RaftNode
+from statehouse_cluster.raft.read_index import ReadIndex
 from statehouse_cluster.raft.transport import RaftTransport
 from statehouse_server.core.apply import engine as apply_engine
 from statehouse_server.core.apply import preconditions
@@ -89,29 +86,29 @@ _ALL = (
     _one(
         "stale acknowledgements count",
         rules,
-        "ack_counts",
-        "return stamped_term == own_term and leads",
-        "return leads",
+        "is_valid_ack",
+        "return ack_term == own_term and is_leader",
+        "return is_leader",
     ),
     _one(
         "always truncate",
         rules,
-        "place_append",
+        "match_append",
         "if index > log.last_index or log.term_at(index) != term:",
         "if True:",
     ),
     _one(
         "truncate on a heartbeat",
-        Replication,
-        "_place",
+        RaftNode,
+        "_append_from_leader",
         "start = self.log.last_index",
-        "start = placed.verified",
+        "start = match.verified",
     ),
     _one(
         "acknowledge the own log end",
-        Replication,
-        "_place",
-        "self._ack_override = placed.verified + 1",
+        RaftNode,
+        "_append_from_leader",
+        "self._ack_override = match.verified + 1",
         "self._ack_override = self.log.last_index + 1",
     ),
     _one(
@@ -123,8 +120,8 @@ _ALL = (
     ),
     _one(
         "votes counted twice",
-        rules.VoteBox,
-        "admit",
+        rules.VoteTally,
+        "record",
         "if voter in self._voters:",
         "if False:",
     ),
@@ -132,17 +129,19 @@ _ALL = (
         "no flush before an answer",
         RaftTransport,
         "send",
-        'if message["type"] in _HELD:',
+        'if message["type"] in _HELD_UNTIL_SYNC:',
         "if False:",
     ),
-    _one("no flush at the end of a round", Engine, _TICK, _LAST_FLUSH, "self._transport.release("),
+    _one(
+        "no flush at the end of a round", RaftNode, _TICK, _LAST_FLUSH, "self._transport.release("
+    ),
     Mutant(
         "no flush before the leader counts itself",
         (
-            Edit(Engine, _TICK, _FIRST_FLUSH, "super()._onTick("),
-            Edit(Engine, _TICK, _LAST_FLUSH, "if not self.is_leader():\n        " + _LAST_FLUSH),
-            Edit(Leadership, "_checkCommandsToApply", "self.log.flush()", "pass"),
-            Edit(Engine, "_SyncObj__onBecomeLeader", "self.log.flush()", "pass"),
+            Edit(RaftNode, _TICK, _FIRST_FLUSH, "super()._onTick("),
+            Edit(RaftNode, _TICK, _LAST_FLUSH, "if not self.is_leader():\n        " + _LAST_FLUSH),
+            Edit(RaftNode, "_checkCommandsToApply", "self.log.flush()", "pass"),
+            Edit(RaftNode, "_SyncObj__onBecomeLeader", "self.log.flush()", "pass"),
         ),
     ),
     _one(
@@ -155,44 +154,44 @@ _ALL = (
     _one(
         "reads without a round",
         ReadIndex,
-        "served",
-        "heard * 2 <= len(other_voters) + 1 or applied_index",
+        "take_ready",
+        "acks * 2 <= len(other_voters) + 1 or applied_index",
         "applied_index",
     ),
     _one(
         "reads without an echo",
-        Replication,
-        "_on_answer",
-        "self._count_echo(node, message)",
-        'self._count_echo(node, {"x_round": self._reads.round})',
+        RaftNode,
+        "_on_append_response",
+        'self._record_read_ack(node, message["x_round"])',
+        "self._record_read_ack(node, self._reads.round)",
     ),
     _one(
         "reads before the no-op",
-        Leadership,
+        RaftNode,
         "_serve_reads",
         "if self.is_ready() and self._reads.start_round",
         "if self._reads.start_round",
     ),
     _one(
         "membership guard off",
-        Leadership,
-        "_change_is_free",
+        RaftNode,
+        "_may_change_configuration",
         "return self.is_ready() and not self.log.changes_above(self.applied_index())",
         "return True",
     ),
     _one(
         "a level that one member knows",
-        Leadership,
+        RaftNode,
         "_raise_level",
         "level = min(",
         "level = max(",
     ),
     _one(
         "configuration from what is applied only",
-        RaftState,
-        "_base_with_log",
-        "return configuration.fold(self._base, self.log.changes_above(applied))",
-        "return self._base",
+        RaftNode,
+        "_latest_configuration",
+        "return configuration.apply_changes(self._applied_configuration, unapplied)",
+        "return self._applied_configuration",
     ),
     Mutant(
         "old snapshot installed",
@@ -204,13 +203,13 @@ _ALL = (
                 "or False:",
             ),
             Edit(
-                Replication,
+                RaftNode,
                 "install",
                 "if position.index <= self.applied_index():",
                 "if False:",
             ),
             Edit(
-                Replication,
+                RaftNode,
                 "_on_snapshot_offer",
                 "if position.index <= self.applied_index():",
                 "if False:",
@@ -219,7 +218,7 @@ _ALL = (
     ),
     _one(
         "a snapshot acknowledges the own log end",
-        Replication,
+        RaftNode,
         "_on_snapshot_offer",
         "self._ack_override = position.index + 1",
         "self._ack_override = self.log.last_index + 1",
@@ -229,14 +228,14 @@ _ALL = (
 _ALL += (
     _one(
         "an early echo of any term",
-        Engine,
+        RaftNode,
         "_peek",
         'message["x_term"] != self.term() or ',
         "",
     ),
     _one(
         "messages handled while the disk writes",
-        Engine,
+        RaftNode,
         "_await_disk",
         "self._links.hold(self._peek)",
         "pass",
@@ -289,10 +288,10 @@ _ALL += (
     ),
     _one(
         "a removed disk votes for its successor",
-        RaftState,
-        "may_decide",
-        "return node.id not in self._guests",
-        "return True",
+        RaftNode,
+        "_is_guest",
+        "return node.id in self._guests",
+        "return False",
     ),
 )
 
@@ -330,12 +329,4 @@ def mutation(name: str) -> Iterator[None]:
         for edit in MUTANTS[name].edits if name else ():
             mutated = edit.mutated()
             stack.enter_context(mock.patch.object(edit.owner, edit.function, mutated))
-            _patch_handlers(stack, edit, mutated)
         yield
-
-
-def _patch_handlers(stack: ExitStack, edit: Edit, mutated: Any) -> None:
-    """The table of message handlers holds functions, not names."""
-    for kind, handler in Engine._HANDLERS.items():
-        if handler.__name__ == edit.function:
-            stack.enter_context(mock.patch.dict(Engine._HANDLERS, {kind: mutated}))

@@ -23,7 +23,7 @@ from statehouse_cluster.membership.admission import (
     StaleDataDirectoryError,
 )
 from statehouse_cluster.raft.configuration import Configuration
-from statehouse_cluster.raft.engine import Engine
+from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.storage.table_rows import StoreFailed
@@ -91,7 +91,7 @@ class SimulatedNode:
         self.clock_ahead_us = 0
         """How wrong this machine's wall clock is."""
         self.disk = SimulatedDisk(world, self)
-        self.engine: Engine | None = None
+        self.engine: RaftNode | None = None
         self.has_room = True
         """Whether clients may still write, as DiskReserve would say."""
         self.sync_s = world.options.sync_s
@@ -103,8 +103,8 @@ class SimulatedNode:
         """How long ago, within the round under way, it began."""
         self.life = 0
         """Which process this is, counted from one."""
-        self.requests: list[Callable[[Engine], None]] = []
-        self.reads: list[Callable[[Engine], None]] = []
+        self.requests: list[Callable[[RaftNode], None]] = []
+        self.reads: list[Callable[[RaftNode], None]] = []
         """Requests that need not wait for the disk."""
         self.crash_in_install = ""
         """Where the next install of a snapshot is cut short: "before", "between" or "after"."""
@@ -210,13 +210,13 @@ class SimulatedNode:
             randomness=randomness,
             report=self.report,
         )
-        engine = Engine(
+        engine = RaftNode(
             offload=self._run_beside_disk if world.options.attends else None,
             name=identity.name,
             uuid=identity.uuid,
             journal=journal,
             machine=self.machine,
-            founding=Configuration(identity.bound_members),
+            initial_configuration=Configuration(identity.bound_members),
             links=self.links,
             poller=self.inbox,
             snapshots=self.snapshots,
@@ -411,7 +411,7 @@ class SimulatedNode:
         self.watch.round_ended(self.engine)
         self._rest(self.engine)
 
-    def _round(self, engine: Engine) -> None:
+    def _round(self, engine: RaftNode) -> None:
         """As `Consensus._round`."""
         requests, self.requests = self.requests, []
         for request in requests:
@@ -425,7 +425,7 @@ class SimulatedNode:
         self.parts.note_removal()
         self.hand_out()
 
-    def _rest(self, engine: Engine) -> None:
+    def _rest(self, engine: RaftNode) -> None:
         """The round took its time; the next one comes when there is something to do."""
         now, random = self._world.now, self._world.random
         took_s = self.lag_s + random.uniform(5e-4, 0.004)
@@ -434,7 +434,7 @@ class SimulatedNode:
         if self.inbox.events or self.requests or self.reads or engine.has_work():
             self.wake(now)
         else:
-            due_at = min(engine.due_at(), now + _SLEEP_S_MAX)
+            due_at = min(engine.next_deadline(), now + _SLEEP_S_MAX)
             self.wake(max(due_at, now) + random.uniform(0.0, self._world.options.timing.poll_s))
 
     def run_beside(self, life: int, job: Callable[[], None]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft.configuration import Change
-from statehouse_cluster.raft.log import SafetyViolation
+from statehouse_cluster.raft.log import SafetyViolationError
 
 from tests.simulation.checker import Violation
 from tests.simulation.stage import EngineStage
@@ -145,7 +145,7 @@ def two_members_at_once(stage: EngineStage) -> list[str]:
         stage.connect("A", name)
     stage.connect("D", "E")
     for name in "DE":
-        stage.nodes["A"].greet(Member(name, f"uuid of {name}", f"{name}:1", f"{name}:2"))
+        stage.nodes["A"].accept_peer(Member(name, f"uuid of {name}", f"{name}:1", f"{name}:2"))
     stage.write("A", "left")
     for _ in range(8):
         stage.beat("A")
@@ -378,7 +378,7 @@ def played(mutant: str) -> str:
     stage = EngineStage(names, **sizes)
     try:
         losses = script(stage)
-    except (Violation, SafetyViolation, WireError) as violation:
+    except (Violation, SafetyViolationError, WireError) as violation:
         return f"{type(violation).__name__}: {violation}"
     finally:
         stage.close()

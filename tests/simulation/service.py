@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from statehouse._transport.failure import FailedAttempt
     from statehouse_cluster.interfaces import Outcome
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
     from statehouse_server.core.errors import LeaderHint
     from statehouse_server.core.model import Submission
 
@@ -39,7 +39,7 @@ _ROWS_A_MESSAGE = 2
 
 
 def serve(
-    node: SimulatedNode, engine: Engine, name: str, request: Any, address: str, reply: Reply
+    node: SimulatedNode, engine: RaftNode, name: str, request: Any, address: str, reply: Reply
 ) -> None:
     """Answers one call now, or when consensus has; a commit's request is its `Submission`."""
     try:
@@ -125,7 +125,7 @@ def _scan(node: SimulatedNode, request: state_pb2.ScanRequest) -> list[state_pb2
     return [state_pb2.ScanResponse(records=part, served_at=served_at) for part in parts or [[]]]
 
 
-def _status(node: SimulatedNode, engine: Engine) -> cluster.StatusResponse:
+def _status(node: SimulatedNode, engine: RaftNode) -> cluster.StatusResponse:
     leader = engine.leader_name()
     members = engine.configuration().members
     return cluster.StatusResponse(
@@ -142,7 +142,7 @@ def _require_room(node: SimulatedNode) -> None:
         raise Failure(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 
-def _require_serving(engine: Engine) -> None:
+def _require_serving(engine: RaftNode) -> None:
     role = engine.role()
     if role is Role.REMOVED:
         raise Failure(Reason.REMOVED, f"{engine.name} was removed from its cluster")
@@ -150,20 +150,20 @@ def _require_serving(engine: Engine) -> None:
         raise Failure(Reason.NOT_READY, f"{engine.name} waits to be added to a cluster")
 
 
-def _require_leading(engine: Engine) -> None:
+def _require_leading(engine: RaftNode) -> None:
     _require_serving(engine)
     if not engine.is_ready():
         raise _not_leading(engine)
 
 
-def _not_leading(engine: Engine) -> Failure:
+def _not_leading(engine: RaftNode) -> Failure:
     hint = _hint(engine)
     if hint is None or hint.name == engine.name:
         return Failure(Reason.NO_LEADER, f"{engine.name} knows no leader")
     return Failure(Reason.NOT_LEADER, f"{engine.name} does not lead", leader=hint)
 
 
-def _hint(engine: Engine) -> LeaderHint | None:
+def _hint(engine: RaftNode) -> LeaderHint | None:
     name = engine.leader_name()
     leader = None if name is None else engine.configuration().get(name)
     return translation.hint_of(leader, engine.term())

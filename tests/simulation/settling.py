@@ -24,7 +24,7 @@ from tests.simulation.node import LATEST_LEVEL
 from tests.simulation.stores import MemoryStore
 
 if TYPE_CHECKING:
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
 
     from tests.checkers.history import Commit, Get
     from tests.simulation.clients import Request
@@ -136,7 +136,7 @@ class Settling:
             self._world.run_until(self._world.now + 0.1)
         raise Violation(f"a lost member cannot be removed: {self._picture()}")
 
-    def _lost_members(self, engine: Engine) -> list[Member]:
+    def _lost_members(self, engine: RaftNode) -> list[Member]:
         members = engine.configuration().members
         return [member for member in members if member.uuid in self._world.lost_uuids]
 
@@ -277,5 +277,5 @@ class Settling:
         )
 
 
-def _remove(member: Member, request: object, engine: Engine) -> None:
+def _remove(member: Member, request: object, engine: RaftNode) -> None:
     engine.change(Change.REMOVE, Member(member.name, "", "", ""), request)

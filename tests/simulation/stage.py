@@ -17,7 +17,7 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, Offer, Position
 from statehouse_cluster.network.wire import decode, encode
 from statehouse_cluster.raft.configuration import Change, Configuration
-from statehouse_cluster.raft.engine import Engine
+from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.recovery import bootstrap
 from statehouse_cluster.settings import Bounds, Timing
 
@@ -247,7 +247,7 @@ class EngineStage(Stage):
         self.founding = Configuration(tuple(self.member(name) for name in names))
         super().__init__(names, **sizes)
 
-    def make(self, name: str, names: str) -> Engine:
+    def make(self, name: str, names: str) -> RaftNode:
         disk = self.disks.setdefault(name, SimulatedFiles())
         machine = self.machines.get(name) or ListMachine(name, self.checker, self.shelf)
         self.machines[name] = machine
@@ -261,12 +261,12 @@ class EngineStage(Stage):
             report=lambda line: None,
         )
         bootstrap(journal, machine, founding)
-        return Engine(
+        return RaftNode(
             name=name,
             uuid=self.member(name).uuid,
             journal=journal,
             machine=machine,
-            founding=founding,
+            initial_configuration=founding,
             links=_EngineLinks(self, name),
             poller=_NullPoller(),
             snapshots=self.snapshots[name],
@@ -287,7 +287,7 @@ class EngineStage(Stage):
 
     def receive(self, name: str, sender: str, message: Any) -> None:
         engine = self.nodes[name]
-        engine.greet(self.member(sender))
+        engine.accept_peer(self.member(sender))
         engine.received(sender, decode(message))
         # As at the end of each round.
         engine.log.flush()
@@ -299,7 +299,7 @@ class EngineStage(Stage):
 
     def campaign(self, name: str) -> None:
         engine = self.nodes[name]
-        engine._forced_term = engine.term() + 1
+        engine._transfer_term = engine.term() + 1
         engine._SyncObj__raftElectionDeadline = -NEVER
         self._round(name)
 
@@ -317,7 +317,7 @@ class EngineStage(Stage):
         engine, pinned = self.nodes[name], self.snapshots[name].pinned_index()
         self.machines[name].sync()
         applied = engine.applied_index()
-        engine.log.cut_to(applied if pinned is None else min(applied, pinned))
+        engine.log.compact(applied if pinned is None else min(applied, pinned))
 
     def join(self, name: str, others: str, leader: str) -> None:
         self.nodes[name] = self.make(name, others)

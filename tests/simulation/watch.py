@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Any
 
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
 
     from tests.simulation.links import Link
     from tests.simulation.node import SimulatedNode
@@ -55,7 +55,7 @@ class Watch:
         ours, theirs = engine.log, leader.engine.log
         if engine.term() != leader.engine.term() or index < theirs.first_index:
             return
-        if index >= ours.first_index and not theirs.holds(index, ours.term_at(index)):
+        if index >= ours.first_index and not theirs.contains(index, ours.term_at(index)):
             raise Violation(
                 f"{self._node.label} acknowledges entry {index} of term {ours.term_at(index)} to "
                 f"{leader.label}, whose log has another one there, or none"
@@ -83,7 +83,7 @@ class Watch:
         elif kind == "x_snap_offer":
             mark("snapshot offered")
 
-    def round_ended(self, engine: Engine) -> None:
+    def round_ended(self, engine: RaftNode) -> None:
         """Who leads, with what configuration, and whether a removed node may think so."""
         checker, label = self._world.checker, self._node.label
         applied = engine.applied_index()

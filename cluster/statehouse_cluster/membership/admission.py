@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from statehouse_cluster.membership.rollback_detection import Inquire
     from statehouse_cluster.network.handshake import Hello, HelloReply, State
     from statehouse_cluster.network.tls import Stream
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
     from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 
@@ -64,7 +64,7 @@ class Admission:
         seen: Iterable[LastSeen] = (),
     ) -> None:
         self.me = me
-        self.engine: Engine | None = None
+        self.engine: RaftNode | None = None
         self.snapshots: SnapshotTransfer | None = None
         self._adopt = adopt
         self._update = update
@@ -87,7 +87,10 @@ class Admission:
         """Remembers how far the logs of the others reached, for when one comes back."""
         engine = self._engine()
         self._recognition.note_progress(
-            {member.uuid: engine.reached(member.name) for member in engine.configuration().members}
+            {
+                member.uuid: engine.reported_position(member.name)
+                for member in engine.configuration().members
+            }
         )
 
     # -- The links' questions and events
@@ -109,14 +112,16 @@ class Admission:
         member = next((member for member in known if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_caller(hello, reply)
-        code, text = self._recognition.check(hello, member, self.me, engine.reached(member.name))
+        code, text = self._recognition.check(
+            hello, member, self.me, engine.reported_position(member.name)
+        )
         if code:
             return refused(reply, code, text, refused_uuid=hello.uuid)
         if hello.level < engine.configuration().level:
             return self._refuse_outdated(hello, reply)
         if hello.purpose == "raft":
-            engine.greet(member)
-            engine.note_level(hello.name, hello.level)
+            engine.accept_peer(member)
+            engine.set_peer_level(hello.name, hello.level)
             self._unrecognised.discard(hello.name)
         return reply
 
@@ -207,7 +212,7 @@ class Admission:
             self._belong_to(hello.cluster_id)
         self._unrecognised.add(hello.name)
         caller = Member(hello.name, hello.uuid, hello.peer_address, hello.client_address)
-        self._engine().greet(caller)
+        self._engine().accept_peer(caller)
         return reply
 
     def _belong_to(self, cluster_id: str) -> None:
@@ -231,7 +236,7 @@ class Admission:
             nonlocal silent
             if isinstance(reply, str):
                 silent += 1
-                if silent == len(asked) and not self._engine().hears_leader():
+                if silent == len(asked) and not self._engine().has_live_leader():
                     ask(hello.name, hello.peer_address)
             elif reply.ok and reply.state == "member" and reply.cluster_id == self.me.cluster_id:
                 found = [member for member in reply.members if member.uuid == hello.uuid]
@@ -259,7 +264,7 @@ class Admission:
         reply = accepted(self.me, state, engine.configuration().members)
         return msgspec.structs.replace(reply, owns_boot=owns_boot)
 
-    def _engine(self) -> Engine:
+    def _engine(self) -> RaftNode:
         if self.engine is None:
             raise RuntimeError("the links were served before the engine was made")
         return self.engine

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from statehouse_cluster.disk.identity import Identity
     from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose
     from statehouse_cluster.raft.configuration import Configuration
-    from statehouse_cluster.raft.engine import Engine
+    from statehouse_cluster.raft.node import RaftNode
     from statehouse_cluster.settings import ClusterSettings
     from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
@@ -52,7 +52,7 @@ class Parts(Protocol):
 class RaftThread(Protocol):
     """The part of `Consensus` that adds members."""
 
-    def call(self, action: Callable[[Engine], _T]) -> _T: ...
+    def call(self, action: Callable[[RaftNode], _T]) -> _T: ...
 
     def change(self, change: Change, member: Member) -> None: ...
 
@@ -73,12 +73,12 @@ def add_member(
         raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
     has_begun = False
 
-    def start(engine: Engine) -> None:
+    def start(engine: RaftNode) -> None:
         nonlocal has_begun
         begin(engine, parts, member)
         has_begun = True
 
-    def end(engine: Engine) -> None:
+    def end(engine: RaftNode) -> None:
         # Otherwise it may be somebody else who is adding this node.
         if has_begun:
             engine.drop_learner(member.name)
@@ -133,7 +133,7 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
     return is_of_cluster and shared >= majority(len(reply.members))
 
 
-def begin(engine: Engine, parts: Parts, member: Member) -> None:
+def begin(engine: RaftNode, parts: Parts, member: Member) -> None:
     """Starts replicating to a node that does not vote yet.
 
     Raises NotLeaderError, MembershipBusyError or MembershipRejectedError.
@@ -198,7 +198,7 @@ def _catch_up(
         time.sleep(_LOOK_S)
 
 
-def _behind(engine: Engine, name: str) -> tuple[int, int]:
+def _behind(engine: RaftNode, name: str) -> tuple[int, int]:
     if not engine.is_leader() or name not in engine.learners():
         raise NotLeaderError
     matched = engine.match_index(name)

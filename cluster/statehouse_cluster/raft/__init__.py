@@ -1,1 +1,1 @@
-"""Runs Raft on pysyncobj and repairs what is unsound in it; nothing else imports pysyncobj."""
+"""Raft, built on pysyncobj. No other package imports the library. Start reading at node.py."""

@@ -1,28 +1,24 @@
-"""Defines the cluster's configuration: voters, removed disks, feature level; one change at a time.
+"""The cluster configuration (voters, removed members, feature level) and changes to it. No I/O.
 
-Pure. The configuration in force is that of the applied state plus every change further up in the
-log, committed or not. Raft demands that a change counts as soon as it is appended, and no longer
-when it is truncated.
+The configuration in effect is the applied one plus every later change in the log. A change takes
+effect when it is appended, not when it is committed, and is undone if it is truncated (Raft
+dissertation §4.1).
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from statehouse_cluster.interfaces import LEVEL_MIN, Member
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-
 _REMOVED_KEPT_MAX = 1024
 
 
 class Change(Enum):
-    """The kinds of membership entries."""
+    """The types of membership entries."""
 
     ADD = "add"
     REMOVE = "rem"
@@ -48,30 +44,30 @@ class _ChangeRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 Subject = Member | int
-"""What a change is about: the member that is added or removed, or the new feature level."""
+"""The member that a change adds or removes, or the new feature level."""
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The voters by name, and the uuids that were removed and may never come back."""
+    """The voters, sorted by name, and the UUIDs of removed members, which may never rejoin."""
 
     members: tuple[Member, ...] = ()
     removed: tuple[str, ...] = ()
     level: int = LEVEL_MIN
-    """The feature level; all members know it."""
+    """The cluster's feature level, which all members support."""
 
     @property
     def names(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members)
 
     def get(self, name: str) -> Member | None:
-        """The member of that name, or None."""
+        """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
     def after(self, change: Change, subject: Subject) -> Configuration:
-        """The configuration one change later; a change that changes nothing gives an equal one.
+        """Return the configuration with one change applied.
 
-        A removal names the disk, since another one may bear the name later. Entries of release
-        0.1.0 carry no uuid: they remove the member that has the name at their place in the log.
+        A removal identifies the member by UUID, because its name may be reused. Entries written by
+        release 0.1.0 have no UUID, and remove whichever member has the name at that log index.
         """
         if isinstance(subject, int):
             return msgspec.structs.replace(self, level=max(self.level, subject))
@@ -80,72 +76,76 @@ class Configuration(msgspec.Struct, frozen=True):
         if change is Change.ADD:
             members = tuple(sorted((*others, member), key=lambda m: m.name))
             return Configuration(members, self.removed, self.level)
-        gone = self.get(member.name)
-        if gone is None or member.uuid not in ("", gone.uuid):
+        existing = self.get(member.name)
+        if existing is None or member.uuid not in ("", existing.uuid):
             return self
-        removed = (*(u for u in self.removed if u != gone.uuid), gone.uuid)
+        removed = (*(u for u in self.removed if u != existing.uuid), existing.uuid)
         return Configuration(others, removed[-_REMOVED_KEPT_MAX:], self.level)
 
 
 def majority(voters: int) -> int:
-    """The smallest number of voters that is more than half."""
+    """Return the quorum size for this many voters."""
     return voters // 2 + 1
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The blob that the state machine keeps and snapshots carry."""
+    """Encode a configuration for storage in the state machine and its snapshots."""
     rows = tuple(_row(member) for member in configuration.members)
     row = _ConfigurationRow(rows, configuration.removed, configuration.level)
     return msgspec.msgpack.encode(row)
 
 
-def decode_configuration(blob: bytes) -> Configuration:
-    """The inverse; raises msgspec.DecodeError."""
-    row = msgspec.msgpack.decode(blob, type=_ConfigurationRow)
+def decode_configuration(encoded: bytes) -> Configuration:
+    """Decode a stored configuration, or raise msgspec.DecodeError."""
+    row = msgspec.msgpack.decode(encoded, type=_ConfigurationRow)
     return Configuration(tuple(_member(m) for m in row.members), row.removed, row.level)
 
 
 def encode_change(change: Change, subject: Subject) -> bytes:
-    """The payload of a membership entry, after its type byte."""
+    """Encode the payload of a membership entry, without its type byte."""
     row = subject if isinstance(subject, int) else _row(subject)
     return msgspec.msgpack.encode(_ChangeRow(change.value, row))
 
 
 def decode_change(payload: bytes) -> tuple[Change, Subject]:
-    """The inverse; raises msgspec.DecodeError or ValueError."""
+    """Decode the payload of a membership entry, or raise msgspec.DecodeError or ValueError."""
     row = msgspec.msgpack.decode(payload, type=_ChangeRow)
     change, subject = Change(row.change), row.subject
     if isinstance(subject, int) != (change is Change.RAISE):
-        raise ValueError(f"{change} of {subject}")
+        raise ValueError(f"invalid subject for {change}: {subject}")
     return change, subject if isinstance(subject, int) else _member(subject)
 
 
-def fold(base: Configuration, changes: Iterable[bytes]) -> Configuration:
-    """Applies the payloads of membership entries to `base`, in log order."""
+def apply_changes(base: Configuration, changes: Iterable[bytes]) -> Configuration:
+    """Apply the payloads of membership entries to `base`, in log order."""
     for payload in changes:
         base = base.after(*decode_change(payload))
     return base
 
 
-def refusal(
-    configuration: Configuration, change: Change, member: Member, me: str, connected: Iterable[str]
+def change_error(
+    configuration: Configuration,
+    change: Change,
+    member: Member,
+    leader: str,
+    connected: Iterable[str],
 ) -> str:
-    """Why this leader must not propose the change; "" if it may.
+    """Return why the leader must not propose this change, or "" if it may.
 
-    connected: the names this leader reaches, with its own. A change after which they are no
-    majority would stop the cluster, so it is refused.
+    `connected` names the nodes that the leader can reach, including itself. A change is rejected if
+    they would not form a quorum afterwards, because the cluster would become unavailable.
     """
     if change is Change.ADD:
-        known = configuration.get(member.name)
-        if known is not None:
-            return f"a member named {member.name} exists already; give the new node another name"
+        existing = configuration.get(member.name)
+        if existing is not None:
+            return f"a member named {member.name} already exists; give the new node another name"
         if member.uuid in configuration.removed:
-            return f"the disk of {member.name} was removed before; start it with an empty one"
+            return f"{member.name} was removed earlier; restart it with an empty data directory"
     else:
         if configuration.get(member.name) is None:
             return f"there is no member named {member.name}"
-        if member.name == me:
-            return f"{me} leads; transfer the leadership first, then remove it at the new leader"
+        if member.name == leader:
+            return f"{leader} is the leader; transfer leadership first, then remove it"
         if len(configuration.members) == 1:
             return f"{member.name} is the only member"
     after = configuration.after(change, member)
@@ -153,8 +153,8 @@ def refusal(
     needed = majority(len(after.members))
     if reachable < needed:
         return (
-            f"the cluster would have {len(after.members)} voters of which {reachable} can be "
-            f"reached, {needed} are needed; bring a node back or remove a lost one first"
+            f"the cluster would lose quorum: {reachable} of {len(after.members)} voters would be "
+            f"reachable and {needed} are needed; restart a node or remove a lost one first"
         )
     return ""
 

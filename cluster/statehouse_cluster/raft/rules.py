@@ -1,25 +1,21 @@
-"""Repairs pysyncobj's Raft with pure rules: numbers in, decisions out.
+"""The Raft rules that pysyncobj lacks or gets wrong, as pure functions and small classes.
 
-Each rule closes a hole through which pysyncobj 0.3.17 loses acknowledged writes or stalls. The
-adapter calls them through this module, so that a test can take one out and prove that it is missed.
+Without them, pysyncobj 0.3.17 can lose acknowledged writes or stall. `RaftNode` calls them through
+this module, so that mutation tests can disable one and check that the simulation notices.
 """
 
-from __future__ import annotations
+import math
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple, Protocol
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from statehouse_cluster.raft.messages import Entries
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any, Final
-
-
-TERM_LEAD_MAX: Final = 2**32
-"""How far one message may move a node's term. A node stores the highest term it hears: without a
-bound one message could use up all terms there are."""
+TERM_JUMP_MAX: Final = 2**32
+"""How far one message may advance a node's term. Otherwise it could exhaust the 64-bit range."""
 
 
 class LogTerms(Protocol):
-    """What a rule needs of the log."""
+    """The part of the log that the rules read."""
 
     @property
     def first_index(self) -> int: ...
@@ -30,26 +26,27 @@ class LogTerms(Protocol):
     def term_at(self, index: int) -> int: ...
 
 
-class Append(NamedTuple):
-    """What a follower does with an append_entries message.
+class AppendMatch(NamedTuple):
+    """How an AppendEntries message relates to a follower's log.
 
-    verified: after the message, this log equals the leader's up to this index. None if the message
-        does not connect to this log: the answer is a reset.
-    keep_from: how many of the message's entries this log holds already. The others replace
-        everything behind them.
+    Attributes:
+        verified: The log already matches the leader's up to this index. None if the consistency
+            check failed and the message must be rejected.
+        known_count: How many of the message's entries the log already has. The remaining ones, if
+            any, replace everything after `verified`.
     """
 
     verified: int | None
-    keep_from: int
+    known_count: int
 
 
 def highest_term(message: Mapping[str, Any]) -> int:
-    """The highest term that the sender claims there is."""
+    """Return the highest term in a message's header fields."""
     return int(max(message["x_term"], message.get("term", 0), message.get("next", 0)))
 
 
-def implausible(message: Mapping[str, Any]) -> str:
-    """Why no honest peer sends this message; "" if one may."""
+def message_error(message: Mapping[str, Any]) -> str:
+    """Return why no correct peer could have sent this message, or "" if one could."""
     term = message.get("term", 0)
     entries = message.get("entries")
     if (entries and entries[-1][2] > term) or message.get("snap_term", 0) > term:
@@ -57,32 +54,28 @@ def implausible(message: Mapping[str, Any]) -> str:
     return ""
 
 
-def place_append(
-    log: LogTerms,
-    previous_index: int | None,
-    previous_term: int | None,
-    entries: Sequence[tuple[bytes, int, int]],
-) -> Append:
-    """Finds where a message connects to the log.
+def match_append(
+    log: LogTerms, previous_index: int | None, previous_term: int | None, entries: Entries
+) -> AppendMatch:
+    """Run the consistency check, and find the first entry that is new or conflicts (paper §5.3).
 
-    The library deletes everything behind the start of a message, even if it matches. So a message
-    that comes late or twice drops acknowledged entries. Raft deletes only from the first entry that
-    conflicts.
+    The library deletes everything after `previous_index`, even entries that match, so a delayed or
+    duplicated message drops acknowledged entries. Raft deletes only from the first conflict.
     """
     if previous_index is None:
-        return Append(None, 0)
+        return AppendMatch(None, 0)
     base = log.first_index
     skipped = 0
     if previous_index < base:
-        # The base is applied here, hence committed: entries up to it need no comparison.
+        # Entries up to the start of the log are applied, hence committed, and need no comparison.
         while skipped < len(entries) and entries[skipped][1] <= base:
             skipped += 1
-        reached = entries[-1][1] if len(entries) else previous_index
+        last_sent = entries[-1][1] if len(entries) else previous_index
         if skipped == len(entries):
-            return Append(min(reached, base), skipped)
+            return AppendMatch(min(last_sent, base), skipped)
         previous_index, previous_term = base, log.term_at(base)
     if previous_index > log.last_index or log.term_at(previous_index) != previous_term:
-        return Append(None, 0)
+        return AppendMatch(None, 0)
     verified = previous_index
     while skipped < len(entries):
         _, index, term = entries[skipped]
@@ -90,18 +83,18 @@ def place_append(
             break
         verified = index
         skipped += 1
-    return Append(verified, skipped)
+    return AppendMatch(verified, skipped)
 
 
 def cap_commit(leader_commit: int, last_verified: int) -> int:
-    """The commit index that a message proves: never past what the same message verified."""
+    """Limit a follower's commit index to what the same message verified (paper figure 2)."""
     return min(leader_commit, last_verified)
 
 
 def conflict_hint(log: LogTerms, next_index: int, commit_index: int) -> int:
-    """Where a leader goes on after a mismatch: before the whole conflicting term.
+    """Return where the leader should resend from: the start of the conflicting term (paper §5.3).
 
-    Going back one entry a round trip would take minutes. Never below what is committed.
+    Backing up one entry per round trip could take minutes. Committed entries are never resent.
     """
     if not log.first_index <= next_index - 1 <= log.last_index:
         return next_index
@@ -114,29 +107,34 @@ def conflict_hint(log: LogTerms, next_index: int, commit_index: int) -> int:
     return max(hint, log.first_index + 1)
 
 
-def clamp_reset(hint: int, match_index: int, last_index: int) -> int:
-    """Keeps a reset between what is known to match and the end of the log."""
+def clamp_hint(hint: int, match_index: int, last_index: int) -> int:
+    """Keep a follower's conflict hint above its match index, and at most one past the log."""
     return min(max(hint, match_index + 1), last_index + 1)
 
 
-def ack_counts(stamped_term: int, own_term: int, leads: bool, from_peer: bool) -> bool:
-    """Whether an acknowledgement counts: same term, still leading, from a voter or learner.
+def is_valid_ack(ack_term: int, own_term: int, is_leader: bool, from_follower: bool) -> bool:
+    """Whether to accept an acknowledgement: same term, still leader, from a voter or learner.
 
-    The library's acknowledgements carry no term. A delayed one of an earlier leadership would
-    vouch for entries that were overwritten since.
+    The library's acknowledgements carry no term, so a delayed one from an earlier term would be
+    counted for entries that have since been overwritten.
     """
-    return stamped_term == own_term and leads and from_peer
+    return ack_term == own_term and is_leader and from_follower
 
 
-class VoteBox:
-    """Counts each voter of a term once, and members only. The library counts messages."""
+def is_up_to_date(theirs: tuple[int, int], ours: tuple[int, int]) -> bool:
+    """Apply the election restriction (paper §5.4.1) to two (last term, last index) pairs."""
+    return theirs >= ours
+
+
+class VoteTally:
+    """Counts one vote per voter and term. The library counts every message, from any sender."""
 
     def __init__(self) -> None:
         self._term = 0
         self._voters: set[str] = set()
 
-    def admit(self, term: int, own_term: int, voter: str, is_member: bool) -> bool:
-        """Whether this vote is the first of its voter in the candidate's own term."""
+    def record(self, term: int, own_term: int, voter: str, is_member: bool) -> bool:
+        """Record a vote. Returns True if it is a member's first in the candidate's own term."""
         if term != own_term or not is_member:
             return False
         if self._term != own_term:
@@ -148,42 +146,36 @@ class VoteBox:
 
 
 class PreVote:
-    """A poll before a campaign: a node that cannot win deposes no leader.
+    """A poll before an election, so that a node that cannot win does not disrupt the leader.
 
-    It asks about the term above the node's own; answers for other terms do not count.
-    Source: the Raft dissertation, section 9.6.
+    It asks about the node's next term and ignores responses for any other (dissertation §9.6).
     """
 
     def __init__(self) -> None:
         self._term = 0
         self._granted: set[str] = set()
-        self._ask_again_at = float("-inf")
+        self.retry_at = -math.inf
 
-    def granted_by_majority(self, next_term: int, members: frozenset[str], me: str) -> bool:
-        """Whether a majority of `members` would elect `me` in `next_term`."""
-        if me not in members:
+    def has_quorum(self, next_term: int, members: frozenset[str], candidate: str) -> bool:
+        """Whether a majority of `members` would elect `candidate` in `next_term`."""
+        if candidate not in members:
             return False
         others = self._granted & members if self._term == next_term else set()
-        return len(others - {me}) + 1 > len(members) / 2
+        return len(others - {candidate}) + 1 > len(members) / 2
 
     def grant(self, term: int, voter: str) -> None:
         if term == self._term:
             self._granted.add(voter)
 
-    def should_ask(self, next_term: int, now: float, retry_s: float) -> bool:
-        """Whether to ask now; the caller then does."""
+    def should_request(self, next_term: int, now: float, retry_s: float) -> bool:
+        """Whether the caller should send requests now. If so, schedules the next retry."""
         if self._term != next_term:
             self._term, self._granted = next_term, set()
-        elif now < self._ask_again_at:
+        elif now < self.retry_at:
             return False
-        self._ask_again_at = now + retry_s
+        self.retry_at = now + retry_s
         return True
 
     def reset(self) -> None:
         self._term, self._granted = 0, set()
-        self._ask_again_at = float("-inf")
-
-
-def log_is_at_least(theirs: tuple[int, int], ours: tuple[int, int]) -> bool:
-    """Raft's up-to-date check, on (last term, last index)."""
-    return theirs >= ours
+        self.retry_at = -math.inf

@@ -1,35 +1,28 @@
-"""Carries pysyncobj's messages over this node's links, and gives it nodes that are strings.
+"""pysyncobj's transport interface, implemented over this node's peer connections."""
 
-The library looks for nodes in dictionaries and sets, dozens of times a round. Its own compare and
-hash their ids in Python each time.
-"""
-
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
 
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Final
+from statehouse_cluster.raft.messages import Message
+
+_HELD_UNTIL_SYNC: Final = frozenset({"next_node_idx", "response_vote"})
+"""Responses that are sent only after the log is synced."""
 
 
 class NamedNode(str, Node):  # type: ignore[misc]  # pysyncobj has no types
-    """A node for the library: its name."""
+    """A pysyncobj node that hashes and compares as its name.
+
+    The library looks nodes up dozens of times per tick, and its own class hashes in Python.
+    """
 
     id = ""
 
     def __init__(self, name: str) -> None:
-        # The library's nodes refuse a plain assignment.
+        # The base class rejects assignment to `id`.
         self.__dict__["id"] = name
-
-
-_HELD: Final = frozenset({"next_node_idx", "response_vote"})
-"""Answers that leave only after the log is synced."""
-
-Message = dict[str, Any]
 
 
 class Links(Protocol):
@@ -43,7 +36,7 @@ class Links(Protocol):
 
     def drop(self, name: str) -> None: ...
 
-    def hold(self, peek: Callable[[str, Message], None]) -> None: ...
+    def hold(self, peek: Callable[[str, Mapping[str, object]], None]) -> None: ...
 
     def release(self) -> None: ...
 
@@ -52,10 +45,12 @@ class Links(Protocol):
 
 
 class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
-    """The library's transport over `Links`.
+    """Sends the library's messages over `Links`, and holds responses until the log is synced.
 
-    node: returns the object for a name. stamp: adds the fields that every message carries.
-    on_unsent: gets each message that the links did not take, from within `send`.
+    Args:
+        links: The connections.
+        stamp: Returns a copy of an outgoing message with our extra fields added.
+        on_send_failed: Called from `send` with each message that `links` did not accept.
     """
 
     ready = True
@@ -63,29 +58,27 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     def __init__(
         self,
         links: Links,
-        node: Callable[[str], Node],
         stamp: Callable[[Message], Message],
-        on_unsent: Callable[[Node, Message], None],
+        on_send_failed: Callable[[NamedNode, Message], None],
     ) -> None:
         super().__init__(None, None, None)
         self._links = links
-        self._node = node
         self._stamp = stamp
-        self._on_unsent = on_unsent
+        self._on_send_failed = on_send_failed
         self._held: list[tuple[str, Message]] = []
 
-    def send(self, node: Node, message: Message) -> bool:
+    def send(self, node: NamedNode, message: Message) -> bool:
         stamped = self._stamp(message)
-        if message["type"] in _HELD:
+        if message["type"] in _HELD_UNTIL_SYNC:
             self._held.append((node.id, stamped))
             return True
         if self._links.send(node.id, stamped):
             return True
-        self._on_unsent(node, message)
+        self._on_send_failed(node, message)
         return False
 
     def held_rounds(self, current_term: int) -> dict[str, int]:
-        """By leader, the last read round of this term that a held answer echoes."""
+        """Return, by leader, the last ReadIndex round that a held response of this term echoes."""
         return {
             name: message["x_round"]
             for name, message in self._held
@@ -93,13 +86,13 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         }
 
     def release(self, current_term: int) -> None:
-        """Sends the held answers of this term. The caller has flushed the log."""
+        """Send the held responses of this term and drop the rest. The log must be synced."""
         held, self._held = self._held, []
         for name, message in held:
             if message["x_term"] == current_term:
                 self._links.send(name, message)
 
-    # Not used: the adapter dials by the configuration.
+    # Unused: RaftNode manages the connections itself.
 
     def addNode(self, node: Node) -> None: ...
 
@@ -111,13 +104,13 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
 
     def destroy(self) -> None: ...
 
-    # Events of the links, on the raft thread.
+    # Connection events, called on the raft thread.
 
     def link_up(self, name: str) -> None:
-        self._onNodeConnected(self._node(name))
+        self._onNodeConnected(NamedNode(name))
 
     def link_down(self, name: str) -> None:
-        self._onNodeDisconnected(self._node(name))
+        self._onNodeDisconnected(NamedNode(name))
 
     def received(self, name: str, message: Message) -> None:
-        self._onMessageReceived(self._node(name), message)
+        self._onMessageReceived(NamedNode(name), message)

@@ -155,7 +155,7 @@ class Erasing:
         while True:
             # The raft thread may be busy with its disk.
             with contextlib.suppress(TimeoutError):
-                self._consensus.forget_log(index)
+                self._consensus.erase_log(index)
                 break
         self._forgotten_index = index
 

@@ -135,7 +135,7 @@ class Node:
         The store stays open for reads until its owner closes it.
         """
         await call_in_thread(
-            lambda: self._consensus.stop(hand_over=True, timeout_s=timeout_s), "node-stop"
+            lambda: self._consensus.stop(transfer_leadership=True, timeout_s=timeout_s), "node-stop"
         )
 
     def fail(self, error: BaseException) -> None:

@@ -157,13 +157,13 @@ def test_leadership_is_handed_over_on_request_and_at_a_stop(cluster: Cluster) ->
     target = next(name for name in cluster.nodes if name != leader.name)
     assert leader.consensus.transfer(target).name == target
     eventually(lambda: cluster.leader().name == target, what=f"{target} leads")
-    cluster.nodes.pop(target).stop(hand_over=True)
+    cluster.nodes.pop(target).stop(transfer_leadership=True)
     assert cluster.leader().name != target
 
 
 def test_the_lead_is_not_given_to_who_cannot_take_it(cluster: Cluster) -> None:
     leader = cluster.leader()
-    with pytest.raises(MembershipRejectedError, match="n9 is none of the other members"):
+    with pytest.raises(MembershipRejectedError, match="n9 is not one of the other members"):
         leader.consensus.transfer("n9")
     gone = next(name for name in cluster.nodes if name != leader.name)
     cluster.kill(gone)

@@ -79,7 +79,7 @@ class Follower:
 
     def start(self):
         self.store = StateStore(self.directory / "state", now_us=lambda: START_US)
-        consensus = SimpleNamespace(forget_log=lambda _index: None, status=lambda: self)
+        consensus = SimpleNamespace(erase_log=lambda _index: None, status=lambda: self)
         self.advance = Erasing(None, _settings(self.directory), self.store, consensus)._advance
 
     def apply(self, operation):
@@ -232,7 +232,7 @@ async def _clear_while_a_copy_arrives(store, copy):
     """Returns the databases that were cleared until the node called its disk clear."""
     cleared, answers = [], [TimeoutError, store.install]
 
-    def forget_log(_index):
+    def erase_log(_index):
         # The raft thread is busy with its disk at first, then it installs a snapshot.
         if answers and (answer := answers.pop(0)) is TimeoutError:
             raise TimeoutError
@@ -244,17 +244,17 @@ async def _clear_while_a_copy_arrives(store, copy):
         return compact(after)
 
     store.compact_erased = compact_erased
-    erasing, faults = _erasing(store, copy.parent, forget_log)
+    erasing, faults = _erasing(store, copy.parent, erase_log)
     await _until_clear(store, faults)
     erasing.cancel()
     return cleared
 
 
-def _erasing(store, folder, forget_log):
+def _erasing(store, folder, erase_log):
     """Starts to clear the disk of a follower; returns the faults it finds, too."""
     faults = []
     consensus = SimpleNamespace(
-        forget_log=forget_log, status=lambda: SimpleNamespace(log_first_index=99)
+        erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
     node = SimpleNamespace(leads=lambda: False, fail=faults.append)
     erasing = Erasing(node, _settings(folder), store, consensus)

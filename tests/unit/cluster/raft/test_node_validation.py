@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from statehouse_cluster.network.wire import WireError
-from statehouse_cluster.raft.rules import TERM_LEAD_MAX
+from statehouse_cluster.raft.rules import TERM_JUMP_MAX
 
 from tests.simulation.stage import EngineStage
 
@@ -44,7 +44,7 @@ def append(stage, *, previous=None, **fields):
     ("fields", "why"),
     [
         ({"next_node_idx": FAR}, "acknowledged entry 999999999999, but the log ends at"),
-        ({"x_round": FAR}, "answers round 1000000000000, which was never asked"),
+        ({"x_round": FAR}, "confirmed read round 1000000000000, which was not sent"),
     ],
 )
 def test_an_impossible_acknowledgement_does_not_end_the_leader(stage, fields, why):
@@ -67,14 +67,14 @@ def test_a_follower_takes_no_other_entries_for_committed_ones(stage):
 
 def test_no_entry_of_an_earlier_term_is_stored_behind_the_first_one(stage):
     engine = stage.nodes["B"]
-    engine.forget_log(engine.applied_index() - 1)
+    engine.erase_log(engine.applied_index() - 1)
     stage.tick("B")
     first = engine.log.first_index
     assert first == engine.log.last_index
     # What lies at or before the first entry of a log is compared with nothing.
     place = {"prevLogIdx": first - 1, "prevLogTerm": 0}
     entries = [(b"\x01", first, 0), (b"\x01", first + 1, 0)]
-    with pytest.raises(WireError, match=f"the terms go down at entry {first + 1} of A"):
+    with pytest.raises(WireError, match=f"the term decreases at entry {first + 1} from A"):
         engine.received("A", {**append(stage), **place, "entries": entries})
     stage.write("A", "after")
     stage.settle("ABC")
@@ -86,24 +86,24 @@ def test_an_entry_that_nobody_can_read_is_not_stored(stage, payload):
     engine = stage.nodes["B"]
     last = engine.log.last_index
     entry = (payload, last + 1, engine.term())
-    with pytest.raises(WireError, match=f"entry {last + 1} of A"):
+    with pytest.raises(WireError, match=f"entry {last + 1} from A"):
         engine.received("A", append(stage, entries=[entry]))
     assert engine.log.last_index == last
 
 
 def test_one_message_cannot_use_up_all_terms_and_members_far_apart_meet_again(stage):
     far = {"type": "x_reject", "x_term": 2**64 - 1}
-    with pytest.raises(WireError, match="speaks of term 18446744073709551615"):
+    with pytest.raises(WireError, match="sent term 18446744073709551615"):
         stage.nodes["A"].received("stranger", far)
     assert stage.nodes["A"].term() == 1
     for _ in range(2):
-        with pytest.raises(WireError, match="far beyond this node's"):
+        with pytest.raises(WireError, match="too far ahead of this node's"):
             stage.nodes["A"].received("B", far)
-    assert stage.nodes["A"].term() == 1 + 2 * TERM_LEAD_MAX
+    assert stage.nodes["A"].term() == 1 + 2 * TERM_JUMP_MAX
     for _ in range(2):
         stage.campaign("A")
         for name in "BC":
-            with pytest.raises(WireError, match="far beyond this node's"):
+            with pytest.raises(WireError, match="too far ahead of this node's"):
                 stage.deliver("A", name)
     stage.campaign("A")
     stage.settle("ABC")

@@ -141,7 +141,7 @@ def test_what_is_forgotten_stays_in_no_snapshot(stage):
     outdated = stage.snapshots["A"].outgoing
     assert outdated is not None
     # It was made after the entry, and maybe before the files of the state were cleared.
-    leader.forget_log(1)
+    leader.erase_log(1)
     beat(stage, "w")
     assert stage.snapshots["A"].outgoing != outdated
 
@@ -155,7 +155,7 @@ def test_forgetting_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(stage,
     for number in range(100):
         snapshots.progress_at["C"] = stage.now
         forgotten = leader.applied_index()
-        leader.forget_log(forgotten)
+        leader.erase_log(forgotten)
         beat(stage, f"v{number}")
         assert snapshots.outgoing == offer
         assert leader.log.first_index <= offer.position.index
@@ -176,7 +176,7 @@ def test_forgetting_waits_for_a_lagging_follower_until_it_stalls(stage):
     leader, follower = stage.nodes["A"], stage.nodes["C"]
     for number in range(100):
         forgotten = leader.applied_index()
-        leader.forget_log(forgotten)
+        leader.erase_log(forgotten)
         beat(stage, f"v{number}")
         stage.deliver("A", "C", 1)
         stage.tick("C")
@@ -186,7 +186,7 @@ def test_forgetting_waits_for_a_lagging_follower_until_it_stalls(stage):
     for _ in range(61):
         beat(stage, "w")
         # It responds, but acknowledges nothing.
-        follower._echo_early("A", 0)
+        follower._confirm_round("A", 0)
         stage.deliver("C", "A")
     assert leader.log.first_index > forgotten
 

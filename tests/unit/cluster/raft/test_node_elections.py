@@ -80,7 +80,7 @@ def test_a_leader_that_is_heard_ends_a_candidates_haste(stage):
     stage.settle("AB")
     follower = next(stage.nodes[name] for name in "AB" if not stage.leads(name))
     assert follower._SyncObj__generateRaftTimeout() >= TIMING.election_min_s
-    assert follower._campaigns == 0
+    assert follower._elections_without_leader == 0
 
 
 def test_a_follower_that_was_busy_reads_what_waits_before_it_campaigns():
@@ -143,7 +143,7 @@ def test_a_follower_hears_its_leader_while_its_disk_writes(led):
     led.queues["B", "A"].clear()
     write_long(led, "B", hear)
     assert [decode(message)["type"] for message in led.queues["B", "C"]] == []
-    assert follower.hears_leader()
+    assert follower.has_live_leader()
     # The leader hears it, too, and need not give up.
     answers = [decode(message) for message in led.queues["B", "A"]]
     assert [answer["success"] for answer in answers[:4]] == [False] * 4

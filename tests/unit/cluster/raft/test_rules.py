@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse_cluster.raft import rules
-from statehouse_cluster.raft.rules import Append, PreVote, VoteBox
+from statehouse_cluster.raft.rules import AppendMatch, PreVote, VoteTally
 
 
 class Terms:
@@ -33,14 +33,14 @@ LOG = Terms(0, 1, 1, 2, 2)
 @pytest.mark.parametrize(
     ("previous", "term", "sent", "expected"),
     [
-        (4, 2, [], Append(4, 0)),
-        (4, 2, entries(5, 3), Append(4, 0)),
-        (2, 1, entries(3, 2, 2), Append(4, 2)),
-        (2, 1, entries(3, 2), Append(3, 1)),
-        (2, 1, [], Append(2, 0)),
-        (2, 1, entries(3, 2, 2, 3), Append(4, 2)),
-        (2, 1, entries(3, 2, 3, 3), Append(3, 1)),
-        (2, 1, entries(3, 3), Append(2, 0)),
+        (4, 2, [], AppendMatch(4, 0)),
+        (4, 2, entries(5, 3), AppendMatch(4, 0)),
+        (2, 1, entries(3, 2, 2), AppendMatch(4, 2)),
+        (2, 1, entries(3, 2), AppendMatch(3, 1)),
+        (2, 1, [], AppendMatch(2, 0)),
+        (2, 1, entries(3, 2, 2, 3), AppendMatch(4, 2)),
+        (2, 1, entries(3, 2, 3, 3), AppendMatch(3, 1)),
+        (2, 1, entries(3, 3), AppendMatch(2, 0)),
     ],
     ids=[
         "a heartbeat at the end",
@@ -54,14 +54,14 @@ LOG = Terms(0, 1, 1, 2, 2)
     ],
 )
 def test_only_what_is_new_or_conflicts_is_kept(previous, term, sent, expected):
-    assert rules.place_append(LOG, previous, term, sent) == expected
+    assert rules.match_append(LOG, previous, term, sent) == expected
 
 
 @pytest.mark.parametrize(
     ("previous", "term"), [(5, 2), (9, 3), (4, 3), (None, None)], ids=["gap", "far", "term", "none"]
 )
 def test_what_does_not_connect_is_not_verified(previous, term):
-    assert rules.place_append(LOG, previous, term, []).verified is None
+    assert rules.match_append(LOG, previous, term, []).verified is None
 
 
 CUT = Terms(2, 2, 3, first_index=10)
@@ -71,16 +71,16 @@ CUT = Terms(2, 2, 3, first_index=10)
 @pytest.mark.parametrize(
     ("previous", "sent", "expected"),
     [
-        (5, [], Append(5, 0)),
-        (5, entries(6, 1, 1), Append(7, 2)),
-        (5, entries(6, 1, 1, 1, 2, 2), Append(10, 5)),
-        (5, entries(6, 1, 1, 1, 2, 2, 2), Append(11, 6)),
-        (9, entries(10, 2, 2, 3, 4), Append(12, 3)),
-        (9, entries(10, 2, 4), Append(10, 1)),
+        (5, [], AppendMatch(5, 0)),
+        (5, entries(6, 1, 1), AppendMatch(7, 2)),
+        (5, entries(6, 1, 1, 1, 2, 2), AppendMatch(10, 5)),
+        (5, entries(6, 1, 1, 1, 2, 2, 2), AppendMatch(11, 6)),
+        (9, entries(10, 2, 2, 3, 4), AppendMatch(12, 3)),
+        (9, entries(10, 2, 4), AppendMatch(10, 1)),
     ],
 )
 def test_what_lies_below_the_base_needs_no_comparison(previous, sent, expected):
-    assert rules.place_append(CUT, previous, 1, sent) == expected
+    assert rules.match_append(CUT, previous, 1, sent) == expected
 
 
 terms = st.lists(st.integers(1, 4), max_size=8).map(sorted)
@@ -95,14 +95,14 @@ def test_following_the_verdict_makes_the_log_the_leaders(ours, theirs, previous,
         (b"x", index, leader.term_at(index))
         for index in range(previous + 1, min(previous + count, leader.last_index) + 1)
     ]
-    placed = rules.place_append(log, previous, leader.term_at(previous), sent)
+    placed = rules.match_append(log, previous, leader.term_at(previous), sent)
     connects = previous <= log.last_index and log.term_at(previous) == leader.term_at(previous)
     assert (placed.verified is not None) == connects
     if not connects:
         return
-    kept = sent[placed.keep_from :]
-    assert placed.verified == previous + placed.keep_from
-    for _, index, term in sent[: placed.keep_from]:
+    kept = sent[placed.known_count :]
+    assert placed.verified == previous + placed.known_count
+    for _, index, term in sent[: placed.known_count]:
         assert log.term_at(index) == term
     if kept:
         _, index, term = kept[0]
@@ -133,29 +133,29 @@ def test_the_hint_never_asks_for_the_base():
     [(5, 3, 5), (2, 3, 4), (30, 3, 10), (0, 3, 4), (0, 0, 1)],
 )
 def test_a_reset_stays_between_what_matches_and_the_end(hint, match, expected):
-    assert rules.clamp_reset(hint, match, 9) == expected
+    assert rules.clamp_hint(hint, match, 9) == expected
 
 
 def test_an_acknowledgement_counts_in_its_own_term_only():
-    assert rules.ack_counts(4, 4, leads=True, from_peer=True)
-    assert not rules.ack_counts(3, 4, leads=True, from_peer=True)
-    assert not rules.ack_counts(4, 4, leads=False, from_peer=True)
-    assert not rules.ack_counts(4, 4, leads=True, from_peer=False)
+    assert rules.is_valid_ack(4, 4, is_leader=True, from_follower=True)
+    assert not rules.is_valid_ack(3, 4, is_leader=True, from_follower=True)
+    assert not rules.is_valid_ack(4, 4, is_leader=False, from_follower=True)
+    assert not rules.is_valid_ack(4, 4, is_leader=True, from_follower=False)
 
 
 def test_a_voter_counts_once_a_term():
-    box = VoteBox()
-    assert box.admit(2, 2, "b", is_member=True)
-    assert not box.admit(2, 2, "b", is_member=True)
-    assert box.admit(2, 2, "c", is_member=True)
-    assert box.admit(3, 3, "b", is_member=True)
+    box = VoteTally()
+    assert box.record(2, 2, "b", is_member=True)
+    assert not box.record(2, 2, "b", is_member=True)
+    assert box.record(2, 2, "c", is_member=True)
+    assert box.record(3, 3, "b", is_member=True)
 
 
 def test_a_vote_of_another_term_or_a_stranger_does_not_count():
-    box = VoteBox()
-    assert not box.admit(1, 2, "b", is_member=True)
-    assert not box.admit(2, 2, "b", is_member=False)
-    assert box.admit(2, 2, "b", is_member=True)
+    box = VoteTally()
+    assert not box.record(1, 2, "b", is_member=True)
+    assert not box.record(2, 2, "b", is_member=False)
+    assert box.record(2, 2, "b", is_member=True)
 
 
 FIVE = frozenset("abcde")
@@ -163,52 +163,52 @@ FIVE = frozenset("abcde")
 
 def poll_for(term):
     poll = PreVote()
-    assert poll.should_ask(term, now=0.0, retry_s=0.1)
+    assert poll.should_request(term, now=0.0, retry_s=0.1)
     return poll
 
 
 def test_a_campaign_needs_a_majority_of_the_members_with_oneself():
     poll = poll_for(7)
     poll.grant(7, "b")
-    assert not poll.granted_by_majority(7, FIVE, "a")
+    assert not poll.has_quorum(7, FIVE, "a")
     poll.grant(7, "c")
-    assert poll.granted_by_majority(7, FIVE, "a")
+    assert poll.has_quorum(7, FIVE, "a")
 
 
 def test_a_prevote_counts_once_and_only_for_the_term_that_was_asked():
     poll = poll_for(7)
     for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "stranger")]:
         poll.grant(term, voter)
-    assert not poll.granted_by_majority(7, FIVE, "a")
+    assert not poll.has_quorum(7, FIVE, "a")
 
 
 def test_a_new_term_forgets_the_old_answers():
     poll = poll_for(7)
     poll.grant(7, "b")
     poll.grant(7, "c")
-    assert not poll.granted_by_majority(8, FIVE, "a")
-    assert poll.should_ask(8, now=0.0, retry_s=0.1)
-    assert not poll.granted_by_majority(8, FIVE, "a")
+    assert not poll.has_quorum(8, FIVE, "a")
+    assert poll.should_request(8, now=0.0, retry_s=0.1)
+    assert not poll.has_quorum(8, FIVE, "a")
 
 
 def test_one_who_is_alone_needs_nobody_and_one_who_is_no_member_gets_nothing():
-    assert PreVote().granted_by_majority(1, frozenset("a"), "a")
-    assert not PreVote().granted_by_majority(1, frozenset("b"), "a")
-    assert not PreVote().granted_by_majority(1, frozenset(), "a")
+    assert PreVote().has_quorum(1, frozenset("a"), "a")
+    assert not PreVote().has_quorum(1, frozenset("b"), "a")
+    assert not PreVote().has_quorum(1, frozenset(), "a")
 
 
 def test_the_question_is_repeated_only_after_a_while():
     poll = poll_for(7)
-    assert not poll.should_ask(7, now=0.05, retry_s=0.1)
-    assert poll.should_ask(7, now=0.11, retry_s=0.1)
+    assert not poll.should_request(7, now=0.05, retry_s=0.1)
+    assert poll.should_request(7, now=0.11, retry_s=0.1)
     poll.reset()
-    assert poll.should_ask(7, now=0.11, retry_s=0.1)
+    assert poll.should_request(7, now=0.11, retry_s=0.1)
 
 
 def test_a_log_is_compared_by_term_then_by_length():
-    assert rules.log_is_at_least((3, 1), (2, 9))
-    assert rules.log_is_at_least((2, 9), (2, 9))
-    assert not rules.log_is_at_least((2, 8), (2, 9))
+    assert rules.is_up_to_date((3, 1), (2, 9))
+    assert rules.is_up_to_date((2, 9), (2, 9))
+    assert not rules.is_up_to_date((2, 8), (2, 9))
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_a_log_is_compared_by_term_then_by_length():
     ],
 )
 def test_a_leader_has_no_entries_of_later_terms(message, is_plausible):
-    assert (rules.implausible(message) == "") is is_plausible
+    assert (rules.message_error(message) == "") is is_plausible
 
 
 def test_the_highest_term_counts_wherever_a_message_names_it():

@@ -8,45 +8,54 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.journal import MemoryJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
-from statehouse_cluster.raft import pinned
+from statehouse_cluster.raft import version_check
 
-ADAPTER = sorted(set(Path(pinned.__file__).parent.glob("*.py")) - {Path(pinned.__file__)})
+ADAPTER = sorted(
+    set(Path(version_check.__file__).parent.glob("*.py")) - {Path(version_check.__file__)}
+)
 
 
 def test_the_installed_library_is_the_audited_one():
-    pinned.check()
+    version_check.check()
 
 
 def test_every_private_name_the_adapter_uses_is_in_the_pin():
     used = {name for path in ADAPTER for name in re.findall(r"_SyncObj__\w+", path.read_text())}
-    listed = {name for name in pinned.METHODS | pinned.FIELDS if name.startswith("_SyncObj__")}
+    listed = {
+        name
+        for name in version_check.METHODS | version_check.FIELDS
+        if name.startswith("_SyncObj__")
+    }
     assert used == listed
 
 
 def test_another_version_is_refused(monkeypatch):
-    monkeypatch.setattr(pinned.version, "VERSION", "0.3.18")
+    monkeypatch.setattr(version_check.version, "VERSION", "0.3.18")
     with pytest.raises(
-        pinned.PinViolation, match=r"0\.3\.18 is installed; install pysyncobj==0\.3\.17"
+        version_check.LibraryVersionError,
+        match=r"0\.3\.18 is installed; install pysyncobj==0\.3\.17",
     ):
-        pinned.check()
+        version_check.check()
 
 
 def test_a_changed_file_is_refused(monkeypatch):
-    monkeypatch.setitem(pinned.FILES, "node.py", "0" * 64)
-    with pytest.raises(pinned.PinViolation, match=r"node\.py is not the file that was audited"):
-        pinned.check()
+    monkeypatch.setitem(version_check.FILES, "node.py", "0" * 64)
+    with pytest.raises(
+        version_check.LibraryVersionError, match=r"node\.py differs from the audited file"
+    ):
+        version_check.check()
 
 
 def test_a_missing_method_is_refused(monkeypatch):
     monkeypatch.delattr(SyncObj, "_SyncObj__sendNextNodeIdx")
-    with pytest.raises(pinned.PinViolation, match="has no _SyncObj__sendNextNodeIdx"):
-        pinned.check()
+    with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__sendNextNodeIdx"):
+        version_check.check()
 
 
 def test_a_missing_field_is_refused(monkeypatch):
-    monkeypatch.setattr(pinned, "FIELDS", pinned.FIELDS | {"_SyncObj__noSuchField"})
-    with pytest.raises(pinned.PinViolation, match="has no _SyncObj__noSuchField"):
-        pinned.check()
+    monkeypatch.setattr(version_check, "FIELDS", version_check.FIELDS | {"_SyncObj__noSuchField"})
+    with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__noSuchField"):
+        version_check.check()
 
 
 class Recorder(Transport):

@@ -20,7 +20,7 @@ def stage():
 
 def says(stage, kind, **fields):
     engine = stage.nodes["A"]
-    engine.greet(REMOVED)
+    engine.accept_peer(REMOVED)
     engine.received("B", {"type": kind, "x_term": engine.term(), **fields})
 
 
@@ -29,7 +29,7 @@ def test_a_removed_disk_elects_nobody(stage):
     engine = stage.nodes["A"]
     says(stage, "response_vote", term=engine.term())
     assert not stage.leads("A")
-    engine._forced_term, engine._SyncObj__raftElectionDeadline = 0, 0.0
+    engine._transfer_term, engine._SyncObj__raftElectionDeadline = 0, 0.0
     stage._round("A")
     says(stage, "x_prevote_ok", next=engine.term() + 1)
     term = engine.term()

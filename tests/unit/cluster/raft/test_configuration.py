@@ -8,13 +8,13 @@ from statehouse_cluster.interfaces import Member
 from statehouse_cluster.raft.configuration import (
     Change,
     Configuration,
+    apply_changes,
+    change_error,
     decode_change,
     decode_configuration,
     encode_change,
     encode_configuration,
-    fold,
     majority,
-    refusal,
 )
 
 
@@ -84,7 +84,7 @@ def test_a_configuration_and_its_changes_survive_their_bytes(steps):
     configuration = cluster("n1", "n2", "n3")
     payloads = [encode_change(*step) for step in steps]
     assert [decode_change(payload) for payload in payloads] == steps
-    folded = fold(configuration, payloads)
+    folded = apply_changes(configuration, payloads)
     for step in steps:
         configuration = configuration.after(*step)
     assert folded == configuration
@@ -133,7 +133,7 @@ ALL = ("n1", "n2", "n3", "n4")
 
 def why(change, name, *, connected=ALL, configuration=None, uuid=""):
     configuration = configuration or cluster("n1", "n2", "n3")
-    return refusal(configuration, change, member(name, uuid), "n1", connected)
+    return change_error(configuration, change, member(name, uuid), "n1", connected)
 
 
 def test_sound_changes_are_not_refused():
@@ -142,14 +142,14 @@ def test_sound_changes_are_not_refused():
 
 
 def test_a_name_is_never_given_twice():
-    assert "exists already" in why(Change.ADD, "n2")
-    assert "exists already" in why(Change.ADD, "n2", uuid="another disk")
+    assert "already exists" in why(Change.ADD, "n2")
+    assert "already exists" in why(Change.ADD, "n2", uuid="another disk")
 
 
 def test_a_removed_disk_never_comes_back():
     configuration = cluster("n1", "n2", "n3", "n4").after(Change.REMOVE, member("n4"))
     text = why(Change.ADD, "n9", configuration=configuration, uuid="uuid of n4")
-    assert "removed before" in text
+    assert "removed earlier" in text
 
 
 def test_a_stranger_cannot_be_removed():
@@ -157,13 +157,13 @@ def test_a_stranger_cannot_be_removed():
 
 
 def test_the_leader_does_not_remove_itself():
-    assert "transfer the leadership first" in why(Change.REMOVE, "n1")
+    assert "transfer leadership first" in why(Change.REMOVE, "n1")
 
 
 def test_a_change_that_would_leave_no_reachable_majority_is_refused():
     text = why(Change.ADD, "n4", connected=("n1", "n2"))
-    assert "4 voters of which 2 can be reached, 3 are needed" in text
-    assert "can be reached" in why(Change.REMOVE, "n2", connected=("n1",))
+    assert "2 of 4 voters would be reachable and 3 are needed" in text
+    assert "would lose quorum" in why(Change.REMOVE, "n2", connected=("n1",))
     assert why(Change.REMOVE, "n2", connected=("n1", "n3")) == ""
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP, RaftLog, SafetyViolation
+from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP, RaftLog, SafetyViolationError
 
 from tests.simulation.files import SimulatedFiles
 
@@ -46,7 +46,7 @@ def test_positions_move_with_a_cut_and_indexes_do_not(log):
     log.flush()
     log.add(APPLICATION + b"five", 5, 2)
     log.flush()
-    log.cut_to(5)
+    log.compact(5)
     assert log.first_index == 5
     assert log[0] == (APPLICATION + b"five", 5, 2)
     assert log.last_position == (2, 5)
@@ -54,14 +54,14 @@ def test_positions_move_with_a_cut_and_indexes_do_not(log):
 
 
 def test_a_stride_is_nothing_the_library_asks_for(log):
-    with pytest.raises(SafetyViolation, match="step 2"):
+    with pytest.raises(SafetyViolationError, match="step 2"):
         log[::2]
 
 
 def test_it_knows_which_entries_it_holds(log):
-    assert log.holds(3, 2)
-    assert not log.holds(3, 1)
-    assert not log.holds(9, 2)
+    assert log.contains(3, 2)
+    assert not log.contains(3, 1)
+    assert not log.contains(9, 2)
 
 
 def test_changes_are_found_without_reading_the_log(log):
@@ -97,7 +97,7 @@ def test_a_reset_leaves_one_base_and_no_changes(log):
 @pytest.mark.parametrize("position", [2, 3])
 def test_what_is_committed_is_never_truncated(log, committed, position):
     committed[0] = 3
-    with pytest.raises(SafetyViolation, match="yet 3 is committed"):
+    with pytest.raises(SafetyViolationError, match="entry 3 is committed"):
         log.deleteEntriesFrom(position)
     assert log.last_index == 4
     log.deleteEntriesFrom(4)
@@ -105,9 +105,9 @@ def test_what_is_committed_is_never_truncated(log, committed, position):
 
 
 def test_the_library_neither_cuts_nor_clears_it(log):
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         log.deleteEntriesTo(1)
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         log.clear()
 
 

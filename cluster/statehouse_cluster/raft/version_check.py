@@ -1,22 +1,16 @@
-"""Refuses to start on any other pysyncobj than the audited one.
+"""Checks at startup that the installed pysyncobj is exactly the release that we audited.
 
-The adapter uses private parts of the library, which another release may change without notice. So
-the version, the content of the audited files and each private name are checked. An upgrade is an
-audit of its own; its last step changes this file.
+RaftNode relies on private parts of the library, which another release may change without notice.
+So we check the version, the hashes of the audited files, and every private name that we use. To
+upgrade, audit the new release first and update this file last.
 """
-
-from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Final
 
 import pysyncobj
 from pysyncobj import SyncObj, version
-
-if TYPE_CHECKING:
-    from typing import Final
-
 
 VERSION: Final = "0.3.17"
 
@@ -53,7 +47,7 @@ METHODS: Final = frozenset(
         "_onTick",
     }
 )
-"""Overridden or called."""
+"""The private methods that we override or call."""
 
 FIELDS: Final = frozenset(
     {
@@ -76,23 +70,23 @@ FIELDS: Final = frozenset(
         "_poller",
     }
 )
-"""Read or set; the library's constructor makes them."""
+"""The private attributes that we read or set. The library's constructor creates them."""
 
 
-class PinViolation(Exception):
-    """Another pysyncobj than the audited one is installed; the text says what differs."""
+class LibraryVersionError(Exception):
+    """The installed pysyncobj is not the audited release."""
 
 
 def check() -> None:
-    """Raises PinViolation unless the installed library is the audited one."""
+    """Raise LibraryVersionError unless the installed library is the audited release."""
     advice = f"install pysyncobj=={VERSION} exactly as it was released"
     if version.VERSION != VERSION:
-        raise PinViolation(f"pysyncobj {version.VERSION} is installed; {advice}")
-    folder = Path(pysyncobj.__file__).parent
+        raise LibraryVersionError(f"pysyncobj {version.VERSION} is installed; {advice}")
+    directory = Path(pysyncobj.__file__).parent
     for name, expected in FILES.items():
-        if hashlib.sha256((folder / name).read_bytes()).hexdigest() != expected:
-            raise PinViolation(f"{folder / name} is not the file that was audited; {advice}")
+        if hashlib.sha256((directory / name).read_bytes()).hexdigest() != expected:
+            raise LibraryVersionError(f"{directory / name} differs from the audited file; {advice}")
     missing = {name for name in METHODS if not callable(getattr(SyncObj, name, None))}
     missing |= FIELDS - set(SyncObj.__init__.__code__.co_names)
     if missing:
-        raise PinViolation(f"pysyncobj has no {', '.join(sorted(missing))}; {advice}")
+        raise LibraryVersionError(f"pysyncobj has no {', '.join(sorted(missing))}; {advice}")

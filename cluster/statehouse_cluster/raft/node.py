@@ -1,0 +1,1613 @@
+"""One member's Raft state machine: `RaftNode`, the only subclass of pysyncobj's `SyncObj`.
+
+References: "paper" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
+(extended version, 2014). "Dissertation" is Ongaro, "Consensus: Bridging Theory and Practice"
+(2014).
+
+Theory of operation
+===================
+
+Division of work
+----------------
+pysyncobj runs the election timer, grants and counts votes (paper §5.2, §5.4.1), appends a new
+leader's no-op entry (§8), builds AppendEntries, appends and truncates on followers (§5.3), advances
+the commit index (§5.4.2), and makes a leader without a quorum step down (dissertation §6.2).
+
+This class supplies the rest: the durable log, the transport, applying entries, snapshots (paper
+§7), PreVote (dissertation §9.6), ReadIndex (§6.4), leadership transfer (§3.10), learners (§4.2.1)
+and the rules for single-server membership changes (§4.1). It also filters every incoming message
+before the library sees it, because the library alone can lose acknowledged writes. rules.py has the
+corrections, and tests/simulation/test_stock_*.py demonstrate the failures.
+
+The library has no extension points for this, so we override its private methods. Those are the
+names that start with `_SyncObj__`, plus `_onTick` and `_checkCommandsToApply`. version_check.py
+lists them and rejects any other release of the library. See also docs/decisions/0008.
+
+A tick
+------
+Everything runs on the raft thread, which calls `step` in a loop. Each call is one tick:
+
+1. Sync the log.
+2. Start an election if the timer has expired; on a leader, advance the commit index.
+3. Apply committed entries.
+4. On a leader: send heartbeats, append proposals, send them, sync the log, and serve reads.
+5. Compact the log.
+6. Wait for messages and handle them (`received`).
+7. Sync the log, then send the responses that step 6 queued.
+
+Requests from the application (`propose_all`, `read`, `change`, `transfer`) carry an opaque ticket
+and return at once. `take_outcomes` later returns exactly one outcome for each ticket.
+
+Invariants
+----------
+- Term and vote are durable before any message that depends on them is sent (dissertation §3.8).
+- An entry is durable before it is acknowledged (step 7) and before the leader counts its own copy
+  (step 1). The leader writes in parallel with its followers (dissertation §10.2.1).
+- A follower truncates only from the first conflicting entry, and never a committed one. It
+  acknowledges and commits only entries that it has compared with the leader's.
+- Votes and acknowledgements count only in the term in which they were sent, and only if they come
+  from the data directory (UUID) that the configuration names. Other peers are *guests*.
+- The configuration in effect is the latest one in the log, committed or not. A leader appends a
+  change only after it has applied all earlier changes and an entry of its own term.
+- Clocks affect liveness only. Reads are confirmed by a quorum, not by a lease.
+
+A message that no correct peer could have sent raises `WireError`, which closes that connection. A
+broken local invariant raises `SafetyViolationError`, which stops the node.
+
+Slow disks
+----------
+A long disk write runs on another thread while the raft thread keeps sending heartbeats and serving
+reads (`_await_disk`). Incoming messages are held until the next tick, so the log does not change
+during the write.
+
+State transitions are logged at debug level to `statehouse.raft`. Nothing is logged per entry, read
+or heartbeat.
+"""
+
+import logging
+import math
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol, cast
+
+import pysyncobj.syncobj as library
+from pysyncobj import SyncObj, SyncObjConf
+
+from statehouse_cluster.disk.entries import LogEntry
+from statehouse_cluster.disk.journal import Journal
+from statehouse_cluster.interfaces import (
+    LEVEL_MIN,
+    Entry,
+    Member,
+    MembershipBusyError,
+    MembershipRejectedError,
+    NotLeaderError,
+    Offer,
+    Outcome,
+    OutcomeUnknownError,
+    OverloadedError,
+    Position,
+    Role,
+    SnapshotRejectedError,
+    StateMachine,
+    Ticket,
+)
+from statehouse_cluster.network.wire import WireError
+from statehouse_cluster.raft import configuration, rules
+from statehouse_cluster.raft.configuration import Change, Configuration, majority
+from statehouse_cluster.raft.log import (
+    APPLICATION,
+    MEMBERSHIP,
+    RaftLog,
+    SafetyViolationError,
+    entry_error,
+)
+from statehouse_cluster.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    Entries,
+    Message,
+    PreVoteGranted,
+    RequestPreVote,
+    RequestVote,
+    SnapshotOffer,
+    TimeoutNow,
+    Vote,
+)
+from statehouse_cluster.raft.progress import FieldView, ProgressTable
+from statehouse_cluster.raft.read_index import ReadIndex
+from statehouse_cluster.raft.transport import Links, NamedNode, RaftTransport
+from statehouse_cluster.settings import Bounds, Timing
+
+# The library wraps its clock in a Python function, and calls it about thirty times per commit.
+library.monotonicTime = time.monotonic
+
+_logger = logging.getLogger("statehouse.raft")
+
+# The library's values for `_SyncObj__raftState`.
+_FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
+_STATE_NAMES: Final = ("follower", "candidate", "leader")
+
+_LONG_AGO: Final = -math.inf
+
+_REQUEST_TYPES: Final = frozenset(
+    {"append_entries", "x_snap_offer", "request_vote", "x_timeout_now"}
+)
+_PREVOTE_TYPES: Final = frozenset({"x_prevote", "x_prevote_ok"})
+
+_GUESTS_MAX: Final = 8
+"""A further guest evicts the oldest."""
+_HELD_BYTES_MAX: Final = 8 * 1024 * 1024
+"""During a disk write, the node stops reading from peers once it holds this much."""
+_VOTE_TIMEOUT_FRACTION: Final = 0.4
+"""A candidate's first wait for votes is at most this fraction of the minimum election timeout."""
+_VOTE_BACKOFF_DOUBLINGS_MAX: Final = 8
+_FOLLOWER_SILENCE_S: Final = 10.0
+"""A follower that is silent for this long no longer delays compaction or reports clock skew."""
+_FOLLOWER_STALL_S: Final = 60.0
+"""A follower that makes no progress for this long no longer delays `erase_log`."""
+_COMPACTION_INTERVAL_S: Final = 0.1
+"""How often to retry compacting an oversized log that followers still need."""
+_DISK_CHECK_INTERVAL_S: Final = 1.0
+
+Offload = Callable[[Callable[[], None], Callable[[], bool]], None]
+"""Runs the first function on another thread, and meanwhile calls the second until it is False."""
+
+_Proposal = tuple[bytes, Ticket]
+
+
+class Snapshots(Protocol):
+    """Creates, serves and downloads snapshots, without copying data on the raft thread."""
+
+    def offer_for(self, name: str, least: int) -> Offer | None:
+        """Return a snapshot for a follower that needs compacted entries, or None if none is ready.
+
+        The snapshot must reach index `least`, the start of the log, or there would be a gap.
+        """
+
+    def offered(self, leader: str, offer: Offer) -> None:
+        """Start downloading the offered snapshot, unless that is already in progress."""
+
+    def refuse(self, why: str) -> None:
+        """Report to the leader that the last downloaded snapshot cannot be installed."""
+
+    def drop_older(self, index: int) -> None:
+        """Delete a local snapshot that was created before entry `index` was applied."""
+
+    def pinned_index(self) -> int | None:
+        """Return the index of the snapshot in use, if any. The log after it is still needed."""
+
+    def receivers_since(self, since: float) -> list[str]:
+        """Return the followers that were first offered the snapshot, or made progress, since."""
+
+    def pinned_bytes(self) -> int:
+        """Return the size of the snapshot in use, or 0."""
+
+
+class Poller(Protocol):
+    """Waits for messages from peers."""
+
+    def poll(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s`, and dispatch what has arrived."""
+
+
+class _PendingEntry(NamedTuple):
+    """An entry that this leader has appended but not yet applied."""
+
+    term: int
+    tickets: list[Ticket]
+    size_bytes: int
+
+
+class _ChangeRequest(NamedTuple):
+    change: Change
+    member: Member
+    ticket: Ticket
+
+
+class _Transfer(NamedTuple):
+    target: str
+    ticket: Ticket
+    deadline: float
+
+
+class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
+    """One member's Raft state. Not thread-safe; the module docstring explains how it works.
+
+    Args:
+        name: This member's name.
+        uuid: The identity of its data directory.
+        journal: Durable storage for the log, term and vote.
+        machine: The state machine that committed entries are applied to.
+        initial_configuration: Used until the state machine has stored a configuration.
+        links: The connections to peers.
+        poller: Waits for messages on those connections.
+        snapshots: Transfers snapshots.
+        timing: Timeouts and intervals.
+        bounds: Limits on queues, batches and log size.
+        randomness: The source of election timeouts.
+        level: The highest feature level that this release supports.
+        offload: Runs long disk writes off the raft thread. If None, they block it.
+    """
+
+    _SyncObj__connectedNodes: set[NamedNode]
+    _SyncObj__otherNodes: set[NamedNode]
+    """The other voters."""
+    _SyncObj__readonlyNodes: set[NamedNode]
+    """The learners."""
+    _SyncObj__raftLeader: NamedNode | None
+    _SyncObj__raftState: int
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftCommitIndex: int
+    _SyncObj__raftLastApplied: int
+    _SyncObj__noopIDx: int
+    _SyncObj__raftElectionDeadline: float
+    _SyncObj__newAppendEntriesTime: float
+    """When the next heartbeat is due."""
+
+    # Discards the journal that the library's constructor assigns.
+    _SyncObj__raftLog = property(lambda self: self.log, lambda self, value: None)
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        uuid: str,
+        journal: Journal,
+        machine: StateMachine,
+        initial_configuration: Configuration,
+        links: Links,
+        poller: Poller,
+        snapshots: Snapshots,
+        timing: Timing,
+        bounds: Bounds,
+        randomness: random.Random,
+        level: int = LEVEL_MIN,
+        offload: Offload | None = None,
+    ) -> None:
+        self.name = name
+        self.uuid = uuid
+        self.machine = machine
+        self.removed = False
+        self._level = level
+        self._links = links
+        self._snapshots = snapshots
+        self._timing = timing
+        self._bounds = bounds
+        self._random = randomness
+        self._transport = RaftTransport(links, self._stamp, self._on_send_failed)
+        self._applied_at_start = machine.position().index
+        self._SyncObj__raftCommitIndex = self._SyncObj__raftLastApplied = self._applied_at_start
+        self.log = RaftLog(journal, self._committed_floor)
+        self._init_membership(initial_configuration)
+        self._init_elections()
+        self._init_replication()
+        self._init_requests()
+        self._init_library(poller)
+        self._dial_members()
+        if self.term() == 0 and self._configuration.names == {name}:
+            # A new single-node cluster has no leader to wait for. A restarted one does wait: its
+            # data directory may be an old copy that lacks members, who connect in the meantime.
+            self._SyncObj__raftElectionDeadline = _LONG_AGO
+        if offload is not None:
+            journal.run_long = partial(self._await_disk, offload)
+        self._debug(
+            "started with log %d..%d, applied index %d, voters %s",
+            self.log.first_index,
+            self.log.last_index,
+            self._applied_at_start,
+            sorted(self._configuration.names),
+        )
+
+    def _init_membership(self, initial_configuration: Configuration) -> None:
+        self._initial_configuration = initial_configuration
+        self._applied_configuration = self._stored_configuration()
+        self._configuration = self._latest_configuration()
+        self._seen_changes_epoch = self.log.changes_epoch
+        self._learners: dict[str, Member] = {}
+        self._guests: dict[str, Member] = {}
+        """Connected peers that are neither voters nor learners according to our log."""
+
+    def _init_elections(self) -> None:
+        self._votes = rules.VoteTally()
+        self._prevote = rules.PreVote()
+        self._leader_heard_at = _LONG_AGO
+        self._elections_without_leader = 0
+        """Elections that this node has started since it last heard from a leader."""
+        self._is_starting_election = False
+        self._transfer_term = 0
+        """The term in which a leader has asked this node to take over."""
+
+    def _init_replication(self) -> None:
+        self._progress = ProgressTable()
+        self._request_round = 0
+        """While a leader's message is being handled: its ReadIndex round, for the response."""
+        self._ack_override: int | None = None
+        """While a leader's message is being handled: the next index to acknowledge, if the
+        library would compute the wrong one."""
+        self._has_disk_space = True
+        self._disk_checked_at = _LONG_AGO
+        self._next_compaction_at = _LONG_AGO
+        self._erase_index = -1
+        """Entries up to this index must be removed from disk."""
+        self._erase_snapshots_before = 0
+        """A snapshot created before this entry must be removed too; 0 once there is none."""
+        self._polled_at = _LONG_AGO
+        self._may_poll = False
+        """True during a tick, except while a message is being handled or a write is offloaded."""
+        self._has_held_messages = False
+        self.awaits_disk = False
+        """True while a disk write is offloaded. The node then accepts only reads."""
+
+    def _init_requests(self) -> None:
+        self._proposals: deque[_Proposal] = deque()
+        self._pending: dict[int, _PendingEntry] = {}
+        self._pending_tickets = 0
+        self._pending_bytes = 0
+        self._reads = ReadIndex(0)
+        self._change: _ChangeRequest | None = None
+        self._transfer: _Transfer | None = None
+        self._outcomes: list[Outcome] = []
+        self.before_flush: Callable[[], None] = lambda: None
+        """Called before the leader syncs its log. It may call `take_outcomes`."""
+
+    def _init_library(self, poller: Poller) -> None:
+        timing = self._timing
+        settings = SyncObjConf(
+            autoTick=False,
+            dynamicMembershipChange=True,
+            appendEntriesUseBatch=True,
+            appendEntriesPeriod=timing.heartbeat_s,
+            # Larger than any entry, so that the library never splits one.
+            appendEntriesBatchSizeBytes=self._bounds.group_bytes_max * 2,
+            raftMinTimeout=timing.election_min_s,
+            raftMaxTimeout=timing.election_max_s,
+            leaderFallbackTimeout=timing.leader_fallback_s,
+            connectionTimeout=timing.leader_fallback_s,
+            fullDumpFile=None,
+            journalFile=None,
+            useFork=False,
+            onStateChanged=self._on_state_changed,
+        )
+        super().__init__(
+            NamedNode(self.name),
+            [NamedNode(name) for name in sorted(self._configuration.names - {self.name})],
+            conf=settings,
+            nodeClass=NamedNode,
+            transport=self._transport,
+        )
+        # Replace what the library's constructor has set.
+        self._poller = poller
+        self._SyncObj__raftCommitIndex = self._SyncObj__raftLastApplied = self._applied_at_start
+        self._SyncObj__needLoadDumpFile = False
+        self._SyncObj__raftNextIndex = FieldView(self._progress, "next_index")
+        self._SyncObj__raftMatchIndex = FieldView(self._progress, "match_index")
+        self._SyncObj__lastResponseTime = FieldView(self._progress, "responded_at")
+
+    # -- Status
+
+    def term(self) -> int:
+        return self._SyncObj__raftCurrentTerm
+
+    def commit_index(self) -> int:
+        return self._SyncObj__raftCommitIndex
+
+    def applied_index(self) -> int:
+        return self._SyncObj__raftLastApplied
+
+    def is_leader(self) -> bool:
+        return self._SyncObj__raftState == _LEADER
+
+    def is_ready(self) -> bool:
+        """Whether this node is the leader and has applied an entry of its own term (paper §8)."""
+        return self.is_leader() and self.applied_index() >= self._SyncObj__noopIDx
+
+    def leader_name(self) -> str | None:
+        leader = self._SyncObj__raftLeader
+        return None if leader is None else str(leader.id)
+
+    def has_live_leader(self) -> bool:
+        """Whether this node is the leader, or heard from it within the minimum election timeout."""
+        if self.is_leader():
+            return True
+        heard_recently = self._now() < self._leader_heard_at + self._timing.election_min_s
+        return self._SyncObj__raftLeader is not None and heard_recently
+
+    def role(self) -> Role:
+        if self.removed:
+            return Role.REMOVED
+        if self.is_leader():
+            return Role.LEADER
+        if not self.is_member():
+            return Role.JOINER
+        return Role.CANDIDATE if self._SyncObj__raftState == _CANDIDATE else Role.FOLLOWER
+
+    def is_member(self) -> bool:
+        """Whether this node is a voter. The UUID must match, because names can be reused."""
+        member = self._configuration.get(self.name)
+        return member is not None and member.uuid == self.uuid
+
+    def status_key(self) -> tuple[object, ...]:
+        """Return a cheap value that changes whenever the status should be published at once."""
+        return (
+            self._SyncObj__raftCurrentTerm,
+            self._SyncObj__raftState,
+            self._SyncObj__raftLeader,
+            self.is_ready(),
+            self._configuration,
+            self.removed,
+        )
+
+    def match_index(self, name: str) -> int:
+        """Return how much of this node's log a member has. Only a leader knows it for others."""
+        if name == self.name:
+            return self.log.last_index
+        return self._progress.peek(name).match_index if self.is_leader() else 0
+
+    def reported_position(self, name: str) -> tuple[int, int]:
+        """Return the (term, index) up to which a member has reported a durable log, or (0, 0)."""
+        index = self.match_index(name)
+        return (self.term(), index) if index else self._progress.peek(name).committed_as_leader
+
+    def level_of(self, member: Member) -> int:
+        """Return the highest feature level that a member supports, or 0 if it is not connected."""
+        if member.name == self.name:
+            return self._level
+        if not self.is_connected(member.name):
+            return 0
+        return self._progress.peek(member.name).feature_level
+
+    def has_disk_space(self, name: str) -> bool:
+        """Whether a member's free disk space is at least the reserve, as far as this node knows."""
+        if name != self.name:
+            return self._progress.peek(name).has_disk_space
+        if self._now() >= self._disk_checked_at + _DISK_CHECK_INTERVAL_S:
+            self._disk_checked_at = self._now()
+            self._has_disk_space = self.log.journal.free_bytes() >= self._bounds.disk_reserve_bytes
+        return self._has_disk_space
+
+    def clocks_ahead_s(self) -> dict[str, float]:
+        """Return how far each responsive follower's wall clock is ahead of ours, in seconds.
+
+        The result is correct even if our own clock has just jumped. Safe to call from any thread.
+        """
+        own_us, now_s = self.machine.now_us(), self._now()
+        skews = {}
+        for name, progress in self._progress.copy().items():
+            sampled_at, clock_us = progress.clock_sample or (_LONG_AGO, 0)
+            if now_s - sampled_at < _FOLLOWER_SILENCE_S:
+                skews[name] = (clock_us - own_us) / 1e6 + now_s - sampled_at
+        return skews
+
+    def _now(self) -> float:
+        return library.monotonicTime()  # type: ignore[no-any-return]  # pysyncobj has no types
+
+    def _committed_floor(self) -> int:
+        """Return the highest index that is known to be committed."""
+        return max(
+            self._SyncObj__raftCommitIndex, self._SyncObj__raftLastApplied, self._applied_at_start
+        )
+
+    def _debug(self, message: str, *args: object) -> None:
+        if _logger.isEnabledFor(logging.DEBUG):
+            _logger.debug("raft %s, term %d: %s", self.name, self.term(), message % args)
+
+    # -- The tick
+
+    def step(self, timeout_s: float) -> None:
+        """Run one tick, waiting at most `timeout_s` for messages."""
+        self._onTick(timeout_s)
+
+    def has_work(self) -> bool:
+        """Whether the next tick has work to do without waiting for messages."""
+        if self._has_held_messages or self.commit_index() > self.applied_index():
+            return True
+        if not self.is_leader():
+            return False
+        # A single voter gets no responses: its next tick commits what it has synced.
+        can_commit = not self._SyncObj__otherNodes and self.log.last_index > self.commit_index()
+        return can_commit or (bool(self._proposals) and self._may_append())
+
+    def next_deadline(self) -> float:
+        """Return the monotonic time at which a tick is due even if nothing arrives, or infinity."""
+        if self.removed:
+            return math.inf
+        if self.is_leader():
+            # All of a leader's periodic work happens with its heartbeats.
+            return self._SyncObj__newAppendEntriesTime
+        if self.name not in self._configuration.names:
+            return math.inf
+        now = self._now()
+        if self._SyncObj__raftElectionDeadline > now:
+            return self._SyncObj__raftElectionDeadline
+        if self._transfer_term == self.term() + 1:
+            return now
+        # The election timer has expired, but PreVote has not succeeded yet.
+        retry_at = self._prevote.retry_at
+        return retry_at if retry_at > now else now + self._timing.prevote_retry_s
+
+    def idle_s(self) -> float:
+        """Return the seconds until `next_deadline`."""
+        return self.next_deadline() - self._now()
+
+    def _onTick(self, timeToWait: float = 0.0) -> None:
+        if self._has_held_messages:
+            self._has_held_messages = False
+            self._links.release()
+        self._may_poll = True
+        if self._now() > self._polled_at + self._timing.heartbeat_s:
+            # This node was busy. Read pending heartbeats before checking the election timer.
+            self._poller.poll(0.0)
+        # The library counts the leader's whole log toward the quorum, so it must be durable.
+        self.log.flush()
+        super()._onTick(timeToWait)
+        self._polled_at = self._now()
+        # Received entries must be durable before their acknowledgements are released.
+        self.log.flush()
+        self._transport.release(self.term())
+        if not self.is_leader():
+            self._fail_leader_requests()
+        self._may_poll = False
+        self._serve_reads()
+        self._advance_transfer()
+
+    def _await_disk(self, offload: Offload, write: Callable[[], None]) -> None:
+        """Run a long disk write while serving reads, which need a quorum but no disk.
+
+        After an election timeout the node goes silent, so that a leader with a hung disk is
+        replaced.
+        """
+        if not self._may_poll:
+            write()
+            return
+        deadline = self._now() + self._timing.election_min_s
+
+        def keep_alive() -> bool:
+            self._serve_reads()
+            if self.is_leader() and self._now() > self._SyncObj__newAppendEntriesTime:
+                self._SyncObj__sendAppendEntries()
+            self._poller.poll(self._timing.heartbeat_s)
+            return self._now() < deadline and self._links.held_bytes < _HELD_BYTES_MAX
+
+        self._may_poll, self._has_held_messages, self.awaits_disk = False, True, True
+        self._links.hold(self._peek)
+        for leader, round_number in self._transport.held_rounds(self.term()).items():
+            self._confirm_round(leader, round_number)
+        try:
+            offload(write, keep_alive)
+        finally:
+            self._may_poll, self.awaits_disk = True, False
+
+    def _peek(self, name: str, decoded: Mapping[str, object]) -> None:
+        """Use a held message as a heartbeat or read confirmation. It is handled in full later."""
+        node, message = NamedNode(name), cast("Message", decoded)
+        if self.removed or message["x_term"] != self.term() or self._is_guest(node):
+            return
+        if message["type"] == "append_entries":
+            self._postpone_election(name)
+            self._confirm_round(name, message["x_round"])
+        elif message["type"] == "next_node_idx" and self.is_leader():
+            self._record_read_ack(node, message["x_round"])
+
+    def _confirm_round(self, leader: str, round_number: int) -> None:
+        """Confirm the leader's ReadIndex round at once, without acknowledging any entry."""
+        response = self._append_response(self.log.last_index + 1, False, False, round_number)
+        self._links.send(leader, self._stamp(response))
+
+    # -- Sending and receiving
+
+    def _send(self, name: str, message: Message) -> None:
+        self._transport.send(NamedNode(name), message)
+
+    def _stamp(self, message: Message) -> Message:
+        """Return a copy with the fields that the library does not know about."""
+        stamped = message.copy()
+        stamped["x_term"] = self.term()
+        if stamped["type"] == "append_entries" or stamped["type"] == "x_snap_offer":
+            stamped["x_round"] = self._reads.round
+        elif stamped["type"] == "request_vote":
+            stamped["x_transfer"] = self._transfer_term == self.term()
+        return stamped
+
+    def received(self, name: str, decoded: Mapping[str, object]) -> None:
+        """Handle a message from a peer, as returned by `wire.decode`.
+
+        Raises:
+            WireError: No correct peer sends this message. The caller closes the connection.
+        """
+        if self.removed:
+            return
+        message = cast("Message", decoded)
+        could_poll, self._may_poll = self._may_poll, False
+        try:
+            self._validate(name, message)
+            self._transport.received(name, message)
+        finally:
+            self._may_poll = could_poll
+
+    def _validate(self, name: str, message: Message) -> None:
+        highest, limit = rules.highest_term(message), self.term() + rules.TERM_JUMP_MAX
+        if highest > limit:
+            # The peer may be right, so each such message moves us one bounded step toward its term.
+            if self._replicates_to(NamedNode(name)):
+                self._step_down(limit)
+            raise WireError(f"{name} sent term {highest}, too far ahead of this node's term")
+        if error := rules.message_error(message):
+            raise WireError(f"{name} sent an invalid {message['type']}: {error}")
+
+    def _SyncObj__onMessageReceived(self, node: NamedNode, message: Message) -> None:
+        """Apply the rules for terms (paper §5.1), then dispatch."""
+        kind = message["type"]
+        if kind in _REQUEST_TYPES:
+            if message["term"] < self.term():  # type: ignore[typeddict-item]  # requests have one
+                self._send(node.id, {"type": "x_reject"})
+                return
+        elif message["x_term"] > self.term() and kind not in _PREVOTE_TYPES:
+            if self._replicates_to(node):
+                self._step_down(message["x_term"])
+            return
+        self._dispatch(node, message)
+        if self._seen_changes_epoch != self.log.changes_epoch:
+            self._refresh_configuration()
+
+    def _dispatch(self, node: NamedNode, message: Message) -> None:
+        if message["type"] == "next_node_idx":
+            self._on_append_response(node, message)
+        elif message["type"] == "append_entries":
+            self._on_append_entries(node, message)
+        elif message["type"] == "x_snap_offer":
+            self._on_snapshot_offer(node, message)
+        elif message["type"] == "x_prevote":
+            self._on_request_prevote(node, message)
+        elif message["type"] == "x_prevote_ok":
+            self._on_prevote_granted(node, message)
+        elif message["type"] == "request_vote":
+            self._on_request_vote(node, message)
+        elif message["type"] == "response_vote":
+            self._on_vote(node, message)
+        elif message["type"] == "x_timeout_now":
+            self._on_timeout_now(node, message)
+
+    def _pass_to_library(self, node: NamedNode, message: Mapping[str, object]) -> None:
+        super()._SyncObj__onMessageReceived(node, message)
+
+    def _replicates_to(self, node: NamedNode) -> bool:
+        """Whether the peer is a voter or a learner.
+
+        A later term from either makes us step down: a learner, too, would reject our entries.
+        """
+        return node in self._SyncObj__otherNodes or node in self._SyncObj__readonlyNodes
+
+    # -- Elections (paper §5.2)
+
+    def _SyncObj__connectedToAnyone(self) -> bool:
+        """Decide whether to start an election. The library asks once the timer has expired."""
+        voters = self._configuration.names
+        if self.removed or not self.is_member():
+            return False
+        next_term = self.term() + 1
+        if self._transfer_term == next_term:
+            self._is_starting_election = True
+            return True
+        if not super()._SyncObj__connectedToAnyone():
+            return False
+        if self._prevote.has_quorum(next_term, voters, self.name):
+            self._prevote.reset()
+            self._is_starting_election = True
+            return True
+        if self._prevote.should_request(next_term, self._now(), self._timing.prevote_retry_s):
+            self._debug("election timeout: requesting pre-votes for term %d", next_term)
+            last_term, last_index = self.log.last_position
+            request: RequestPreVote = {
+                "type": "x_prevote",
+                "next": next_term,
+                "last_log_index": last_index,
+                "last_log_term": last_term,
+            }
+            for name in sorted(voters - {self.name}):
+                self._send(name, request)
+        return False
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        """Return how long to wait for a leader's message or, as a candidate, for votes.
+
+        A candidate knows that there is no leader, so it retries a split vote early. The wait
+        doubles with each attempt, to allow for distant voters.
+        """
+        timeout_s = self._random.uniform(self._timing.election_min_s, self._timing.election_max_s)
+        if not self._is_starting_election:
+            return timeout_s
+        self._is_starting_election = False
+        doublings = min(self._elections_without_leader, _VOTE_BACKOFF_DOUBLINGS_MAX)
+        backoff_s: float = _VOTE_TIMEOUT_FRACTION * self._timing.election_min_s * 2**doublings
+        self._elections_without_leader += 1
+        return min(timeout_s, backoff_s * self._random.uniform(0.5, 1.0))
+
+    def _on_request_prevote(self, node: NamedNode, message: RequestPreVote) -> None:
+        last_position = message["last_log_term"], message["last_log_index"]
+        if message["next"] <= self.term():
+            reason = "its term is stale"
+        elif self.has_live_leader():
+            reason = "the leader is alive"
+        elif not rules.is_up_to_date(last_position, self.log.last_position):
+            reason = "its log is behind"
+        else:
+            self._debug("granted a pre-vote to %s for term %d", node, message["next"])
+            self._send(node.id, {"type": "x_prevote_ok", "next": message["next"]})
+            return
+        self._debug("denied a pre-vote to %s for term %d: %s", node, message["next"], reason)
+        if message["x_term"] < self.term():
+            self._send(node.id, {"type": "x_reject"})
+
+    def _on_prevote_granted(self, node: NamedNode, message: PreVoteGranted) -> None:
+        if not self._is_guest(node):
+            self._debug("received a pre-vote from %s for term %d", node, message["next"])
+            self._prevote.grant(message["next"], node.id)
+
+    def _on_request_vote(self, node: NamedNode, message: RequestVote) -> None:
+        # A live leader is replaced only at its own request (dissertation §4.2.3).
+        if not message["x_transfer"] and self.has_live_leader():
+            self._debug("ignored a vote request from %s: the leader is alive", node)
+            return
+        self._debug(
+            "%s requests a vote for term %d; its log ends at (term, index) %s, ours at %s",
+            node,
+            message["term"],
+            (message["last_log_term"], message["last_log_index"]),
+            self.log.last_position,
+        )
+        self._pass_to_library(node, message)
+
+    def _on_vote(self, node: NamedNode, message: Vote) -> None:
+        is_voter = node in self._SyncObj__otherNodes and not self._is_guest(node)
+        if self._votes.record(message["term"], self.term(), node.id, is_voter):
+            self._debug("received a vote from %s", node)
+            self._pass_to_library(node, message)
+
+    def _SyncObj__onBecomeLeader(self) -> None:
+        self._fail_leader_requests()
+        self._reads = ReadIndex(self.term())
+        super()._SyncObj__onBecomeLeader()
+        self.log.flush()
+
+    def _SyncObj__setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
+        previous = self.term()
+        super()._SyncObj__setCurrentTerm(term, votedForNodeId)
+        if term != previous:
+            self._debug("term advanced from %d", previous)
+        if votedForNodeId is not None:
+            self._debug("voted for %s", votedForNodeId)
+
+    def _on_state_changed(self, old: int, new: int) -> None:
+        self._debug("role changed from %s to %s", _STATE_NAMES[old], _STATE_NAMES[new])
+
+    def _step_down(self, term: int) -> None:
+        self._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__setState(_FOLLOWER)
+        self._SyncObj__raftLeader = None
+
+    def _record_leader_contact(self, name: str) -> None:
+        if name != self._SyncObj__raftLeader:
+            self._debug("following leader %s", name)
+        self._leader_heard_at = self._now()
+        self._elections_without_leader = 0
+
+    def _postpone_election(self, name: str) -> None:
+        """Extend the election timer for a leader's message that is held during a disk write."""
+        if name == self.leader_name() and self._transfer_term != self.term() + 1:
+            self._record_leader_contact(name)
+            earliest = self._leader_heard_at + self._timing.election_min_s
+            self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, earliest)
+
+    # -- Leadership transfer (dissertation §3.10)
+
+    def transfer(self, target: str | None, ticket: Ticket) -> None:
+        """Transfer leadership to `target`, or to the most up-to-date connected voter.
+
+        The outcome is the target's name, once this node is no longer the leader.
+        """
+        if not self.is_leader():
+            return self._fail(ticket, NotLeaderError())
+        if self._transfer is not None:
+            return self._fail(ticket, MembershipBusyError("a leadership transfer is in progress"))
+        others = self._configuration.names - {self.name}
+        connected = {name for name in others if self.is_connected(name)}
+        if target is not None and target not in connected:
+            reason = (
+                f"{target} is not connected to {self.name}; nothing was transferred: try again"
+                if target in others
+                else f"{target} is not one of the other members; nothing was transferred"
+            )
+            return self._fail(ticket, MembershipRejectedError(reason))
+        if not connected:
+            reason = "no other member is connected" if others else f"{self.name} is the only member"
+            return self._fail(ticket, MembershipRejectedError(f"{reason}; nothing was transferred"))
+        target = target or max(sorted(connected), key=self.match_index)
+        self._debug("transferring leadership to %s", target)
+        self._transfer = _Transfer(target, ticket, self._now() + self._timing.transfer_s)
+        return None
+
+    def _advance_transfer(self) -> None:
+        transfer = self._transfer
+        if transfer is None:
+            return
+        if not self.is_leader():
+            self._complete_transfer()
+        elif self._now() > transfer.deadline:
+            self._debug("leadership transfer to %s timed out", transfer.target)
+            self._transfer = None
+            timeout_s = self._timing.transfer_s
+            reason = f"{transfer.target} did not take over in {timeout_s} s; try again"
+            self._fail(transfer.ticket, MembershipRejectedError(reason))
+        elif self.match_index(transfer.target) == self.log.last_index:
+            self._send(transfer.target, {"type": "x_timeout_now", "term": self.term()})
+
+    def _complete_transfer(self) -> None:
+        if self._transfer is not None:
+            self._outcomes.append(Outcome(self._transfer.ticket, self._transfer.target))
+            self._transfer = None
+
+    def _on_timeout_now(self, node: NamedNode, message: TimeoutNow) -> None:
+        if message["term"] != self.term() or node != self._SyncObj__raftLeader:
+            return
+        # A node that cannot reach a quorum yet, such as a new member, would depose the leader
+        # without winning. The leader repeats the request until the transfer times out.
+        voters = self._configuration.names
+        if sum(map(self.is_connected, voters)) >= majority(len(voters)):
+            self._debug("%s is transferring leadership: starting an election without PreVote", node)
+            self._transfer_term = self.term() + 1
+            self._SyncObj__raftElectionDeadline = _LONG_AGO
+
+    # -- Proposals
+
+    def propose_all(self, proposals: list[_Proposal]) -> None:
+        """Queue (command, ticket) pairs. Each outcome is a state machine result or an error."""
+        capacity = 0
+        error: type[Exception] = NotLeaderError
+        if self.is_leader():
+            queued = len(self._proposals) + self._pending_tickets
+            capacity, error = max(0, self._bounds.queue_commands_max - queued), OverloadedError
+        self._proposals.extend(proposals[:capacity])
+        for _, ticket in proposals[capacity:]:
+            self._fail(ticket, error())
+
+    def take_outcomes(self) -> list[Outcome]:
+        """Return the outcomes of the requests that have finished since the last call."""
+        outcomes, self._outcomes = self._outcomes, []
+        return outcomes
+
+    def mark_stopped(self) -> None:
+        """Fail all outstanding requests. No tick may follow."""
+        self._fail_leader_requests()
+
+    def _fail(self, ticket: Ticket, error: Exception) -> None:
+        self._outcomes.append(Outcome(ticket, error=error))
+
+    def _fail_leader_requests(self) -> None:
+        """Fail every request that only a leader can finish. A pending transfer has succeeded."""
+        for pending in self._pending.values():
+            for ticket in pending.tickets:
+                self._fail(ticket, OutcomeUnknownError())
+        self._pending, self._pending_tickets, self._pending_bytes = {}, 0, 0
+        unsent = [ticket for _, ticket in self._proposals]
+        self._proposals.clear()
+        for ticket in (*unsent, *self._reads.drain()):
+            self._fail(ticket, NotLeaderError())
+        if self._change is not None:
+            self._fail(self._change.ticket, NotLeaderError())
+            self._change = None
+        self._complete_transfer()
+        for name in list(self._learners):
+            self.drop_learner(name)
+
+    def _may_append(self) -> bool:
+        in_flight = self.log.last_index - self.commit_index()
+        return (
+            in_flight < self._bounds.entries_in_flight_max
+            and self._pending_bytes < self._bounds.bytes_in_flight_max
+            and self._transfer is None
+        )
+
+    def _checkCommandsToApply(self) -> None:
+        """Append queued requests to the log (step 4 of a tick)."""
+        if not self.is_leader():
+            return
+        previous_last_index = self.log.last_index
+        self._append_change()
+        if self._configuration.level < self._level:
+            self._raise_level()
+        while self._proposals and self._may_append():
+            self._append_group()
+        if self.log.last_index > previous_last_index:
+            # Send first, so that followers write in parallel. Nothing commits before our own sync.
+            self._SyncObj__sendAppendEntries()
+            # The outcomes of earlier entries need not wait for this sync.
+            self.before_flush()
+            self.log.flush()
+        # The library waits for messages next, which must not delay reads.
+        self._serve_reads()
+
+    def _append_group(self) -> None:
+        """Append as many queued commands as fit into one entry (group commit)."""
+        commands: list[bytes] = []
+        tickets: list[Ticket] = []
+        size_bytes = 0
+        while self._proposals and len(commands) < self._bounds.group_commands_max:
+            size_bytes += len(self._proposals[0][0])
+            if commands and size_bytes > self._bounds.group_bytes_max:
+                break
+            command, ticket = self._proposals.popleft()
+            commands.append(command)
+            tickets.append(ticket)
+        payload = self.machine.group(commands, self._configuration.level)
+        self._append(APPLICATION + payload, tickets)
+
+    def _append(self, payload: bytes, tickets: list[Ticket]) -> None:
+        index = self.log.last_index + 1
+        self.log.add(payload, index, self.term())
+        self._pending[index] = _PendingEntry(self.term(), tickets, len(payload))
+        self._pending_tickets += len(tickets)
+        self._pending_bytes += len(payload)
+
+    # -- Replication: the leader (paper §5.3)
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        """Send entries where the send buffer has space, or a snapshot offer if they are gone."""
+        connected = self._SyncObj__connectedNodes
+        first_index = self.log.first_index
+        followers = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes
+        need_snapshot = {n for n in followers if self._progress[n].next_index <= first_index}
+        congested = {n for n in followers if self._links.is_full(n.id)}
+        # The library skips followers that it believes to be disconnected.
+        self._SyncObj__connectedNodes = connected - need_snapshot - congested
+        try:
+            super()._SyncObj__sendAppendEntries()
+        finally:
+            self._SyncObj__connectedNodes = connected
+        for node in sorted(need_snapshot & connected - congested):
+            offer = self._snapshots.offer_for(node.id, first_index)
+            if offer is not None:
+                self._offer_snapshot(node.id, offer)
+
+    def _on_send_failed(self, node: NamedNode, message: Message) -> None:
+        """Rewind `next_index`, since the library assumes that every send succeeds."""
+        if message["type"] == "append_entries":
+            self._progress[node].next_index = cast("int", message["prevLogIdx"]) + 1
+            # Ends the library's send loop. This is the temporary set of sendAppendEntries.
+            self._SyncObj__connectedNodes.discard(node)
+
+    def _on_append_response(self, node: NamedNode, message: AppendResponse) -> None:
+        progress = self._progress.peek(node)
+        is_follower = progress.is_tracked and not self._is_guest(node)
+        if not rules.is_valid_ack(message["x_term"], self.term(), self.is_leader(), is_follower):
+            return
+        if message["x_round"] > self._reads.round:
+            raise WireError(f"{node} confirmed read round {message['x_round']}, which was not sent")
+        if message["success"] and message["next_node_idx"] - 1 > self.log.last_index:
+            raise WireError(
+                f"{node} acknowledged entry {message['next_node_idx'] - 1}, but the log ends at "
+                f"{self.log.last_index}"
+            )
+        progress.clock_sample = self._now(), message["x_clock_us"]
+        progress.has_disk_space = message["x_has_room"]
+        self._record_read_ack(node, message["x_round"])
+        if message["success"]:
+            # The library rewinds next_index to the acknowledged entry, which would resend
+            # everything in flight. A lost message is detected by a rejection instead.
+            next_index = max(progress.next_index, message["next_node_idx"])
+            previous_match_index = progress.match_index
+            self._pass_to_library(node, message)
+            progress.next_index = next_index
+            if progress.match_index > previous_match_index:
+                progress.advanced_at = self._now()
+            return
+        hint = rules.clamp_hint(message["next_node_idx"], progress.match_index, self.log.last_index)
+        # Only move backwards: a delayed rejection must not skip entries.
+        rewind = message["reset"] and hint < progress.next_index
+        if rewind:
+            self._debug("%s rejected an append: resending from index %d", node, hint)
+            self._SyncObj__newAppendEntriesTime = 0.0
+        self._pass_to_library(node, {**message, "next_node_idx": hint, "reset": rewind})
+
+    # -- Replication: the follower (paper §5.3)
+
+    def _on_append_entries(self, node: NamedNode, message: AppendEntries) -> None:
+        self._record_leader_contact(node)
+        self._request_round = message["x_round"]
+        try:
+            self._append_from_leader(node, message)
+        finally:
+            self._request_round, self._ack_override = 0, None
+        # A node that is waiting to be added cannot verify who is calling it.
+        if self.is_member():
+            progress = self._progress[node]
+            position = message["term"], message["commit_index"]
+            progress.committed_as_leader = max(progress.committed_as_leader, position)
+
+    def _append_from_leader(self, node: NamedNode, message: AppendEntries) -> None:
+        """Rewrite the message so that the library handles it safely, and pass it on.
+
+        The library truncates everything after `prevLogIdx`, whether or not it conflicts. So we
+        remove the entries that the log already has, and move `prevLogIdx` past them.
+        """
+        previous, entries = message["prevLogIdx"], message["entries"]
+        match = rules.match_append(self.log, previous, message["prevLogTerm"], entries)
+        if match.verified is None:
+            if previous is not None and self.log.first_index <= previous <= self._committed_floor():
+                raise WireError(f"{node} contradicts committed entry {previous}")
+            self._debug("rejected an append from %s: no match at index %s", node, previous)
+            self._pass_to_library(node, {**message, "entries": []})
+            return
+        new_entries = entries[match.known_count :]
+        last_verified = new_entries[-1][1] if new_entries else match.verified
+        if new_entries:
+            self._validate_entries(node, new_entries)
+            start = match.verified
+            if start < self.log.last_index:
+                self._debug("truncating conflicting entries %d..%d", start + 1, self.log.last_index)
+        else:
+            # Start at the end of the log so that nothing is truncated, but acknowledge only the
+            # part that was compared with the leader's.
+            start = self.log.last_index
+            self._ack_override = match.verified + 1
+        rewritten: AppendEntries = {
+            **message,
+            "prevLogIdx": start,
+            "prevLogTerm": self.log.term_at(start),
+            "entries": new_entries,
+            "commit_index": rules.cap_commit(message["commit_index"], last_verified),
+        }
+        self._pass_to_library(node, rewritten)
+
+    def _validate_entries(self, node: NamedNode, entries: Entries) -> None:
+        """Raise WireError for entries that no correct leader would append to this log."""
+        if not self._applied_configuration.members:
+            raise WireError(f"{node} sent entries before this node received its first snapshot")
+        _, first_index, first_term = entries[0]
+        if first_index <= self._committed_floor():
+            raise WireError(f"{node} contradicts committed entry {first_index}")
+        if first_term < self.log.term_at(first_index - 1):
+            raise WireError(f"the term decreases at entry {first_index} from {node}")
+        for payload, index, _ in entries:
+            if error := entry_error(payload, self._level):
+                raise WireError(f"entry {index} from {node} {error}")
+
+    def _SyncObj__sendNextNodeIdx(
+        self,
+        node: NamedNode,
+        reset: bool = False,
+        nextNodeIdx: int | None = None,
+        success: bool = False,
+    ) -> None:
+        """Queue the response to the leader's message that is being handled."""
+        if self._ack_override is not None:
+            nextNodeIdx, reset, success = self._ack_override, False, True
+        next_index = self.log.last_index + 1 if nextNodeIdx is None else nextNodeIdx
+        if reset and not success:
+            next_index = rules.conflict_hint(self.log, next_index, self.commit_index())
+        response = self._append_response(next_index, reset, success, self._request_round)
+        self._transport.send(node, response)
+
+    def _append_response(
+        self, next_index: int, reset: bool, success: bool, round_number: int
+    ) -> AppendResponse:
+        return {
+            "type": "next_node_idx",
+            "next_node_idx": next_index,
+            "reset": reset,
+            "success": success,
+            "x_round": round_number,
+            "x_has_room": self.has_disk_space(self.name),
+            "x_clock_us": max(self.machine.now_us(), 0),
+        }
+
+    # -- Applying committed entries
+
+    def _SyncObj__applyLogEntries(self) -> bool:
+        """Apply one batch. Returns False: the library need not send a heartbeat right away."""
+        commit, applied = self.commit_index(), self.applied_index()
+        if commit <= applied:
+            return False
+        if commit > self.log.last_index or applied < self.log.first_index:
+            raise SafetyViolationError(
+                f"entries {applied + 1} to {commit} are committed, but the log holds "
+                f"{self.log.first_index} to {self.log.last_index}"
+            )
+        # A batch ends at a membership entry. A crash may persist only the batch's first writes,
+        # while the configuration is in its last one, and a restart skips all entries below the
+        # stored position.
+        last_index = min(commit, self.log.next_change(applied))
+        count = min(last_index - applied, self._bounds.apply_entries_max)
+        entries = self._SyncObj__getEntries(applied + 1, count, self._bounds.apply_bytes_max)
+        commands = [
+            Entry(e.index, e.term, e.payload[1:]) for e in entries if e.payload[:1] == APPLICATION
+        ]
+        changes = [e.payload[1:] for e in entries if e.payload[:1] == MEMBERSHIP]
+        updated = configuration.apply_changes(self._applied_configuration, changes)
+        is_first_batch = not self.machine.configuration()
+        encoded = configuration.encode_configuration(updated) if changes or is_first_batch else None
+        position = Position(entries[-1].index, entries[-1].term)
+        results = self.machine.apply(commands, position, encoded)
+        self._SyncObj__raftLastApplied = position.index
+        self._applied_configuration = updated
+        self._resolve_pending(entries, dict(zip((e.index for e in commands), results, strict=True)))
+        if changes:
+            self._on_changes_applied(changes)
+        if self.is_leader():
+            self._announce_commit_soon()
+        return False
+
+    def _announce_commit_soon(self) -> None:
+        """Bring the next heartbeat forward, in case no append carries the commit index first.
+
+        Sending a message right away would double every node's ticks for each isolated commit.
+        """
+        due_at = self._now() + self._timing.commit_notice_s
+        self._SyncObj__newAppendEntriesTime = min(self._SyncObj__newAppendEntriesTime, due_at)
+
+    def _resolve_pending(self, entries: Iterable[LogEntry], results: Mapping[int, Any]) -> None:
+        for entry in entries:
+            pending = self._pending.pop(entry.index, None)
+            if pending is None:
+                continue
+            self._pending_tickets -= len(pending.tickets)
+            self._pending_bytes -= pending.size_bytes
+            if pending.term != entry.term:
+                # Another leader's entry was committed at this index, so ours never will be.
+                for ticket in pending.tickets:
+                    self._fail(ticket, NotLeaderError())
+                continue
+            entry_results = results.get(entry.index, [None] * len(pending.tickets))
+            self._outcomes.extend(
+                Outcome(ticket, result)
+                for ticket, result in zip(pending.tickets, entry_results, strict=True)
+            )
+
+    # -- Linearizable reads (dissertation §6.4)
+
+    def read(self, tickets: list[Ticket]) -> None:
+        """Queue linearizable reads. Each outcome is the applied index at which to serve it."""
+        if self.is_leader():
+            self._reads.add(tickets)
+        else:
+            for ticket in tickets:
+                self._fail(ticket, NotLeaderError())
+
+    def _serve_reads(self) -> None:
+        if not self._reads or not self.is_leader():
+            return
+        if self.is_ready() and self._reads.start_round(self.commit_index()):
+            self._SyncObj__sendAppendEntries()
+        others = [node.id for node in self._SyncObj__otherNodes]
+        applied = self.applied_index()
+        self._outcomes.extend(
+            Outcome(ticket, applied) for ticket in self._reads.take_ready(others, applied)
+        )
+
+    def _record_read_ack(self, node: NamedNode, round_number: int) -> None:
+        if node in self._SyncObj__otherNodes and round_number <= self._reads.round:
+            self._reads.acknowledge(node.id, round_number)
+
+    # -- Membership changes (dissertation §4.1)
+
+    def configuration(self) -> Configuration:
+        """Return the configuration in effect, which includes uncommitted changes in the log."""
+        return self._configuration
+
+    def applied_configuration(self) -> Configuration:
+        return self._applied_configuration
+
+    def learners(self) -> dict[str, Member]:
+        return dict(self._learners)
+
+    def change(self, change: Change, member: Member, ticket: Ticket) -> None:
+        """Queue a membership change. Its outcome is None, once it is committed and applied."""
+        if not self.is_leader():
+            self._fail(ticket, NotLeaderError())
+        elif self._change is not None:
+            self._fail(ticket, MembershipBusyError("another membership change is in progress"))
+        else:
+            self._change = _ChangeRequest(change, member, ticket)
+
+    def add_learner(self, member: Member) -> None:
+        """Start replicating to a non-voting node (dissertation §4.2.1). Leader only."""
+        self._debug("added learner %s", member.name)
+        self._learners[member.name] = member
+        self._guests.pop(member.name, None)
+        self._SyncObj__readonlyNodes.add(NamedNode(member.name))
+        progress = self._progress[member.name]
+        progress.next_index, progress.match_index = self.log.last_index + 1, 0
+        progress.responded_at = self._now()
+        self._links.dial(member.name, member.peer_address, member.uuid)
+
+    def drop_learner(self, name: str) -> None:
+        """Stop replicating to a learner, unless it has become a voter."""
+        if self._learners.pop(name, None) is None:
+            return
+        self._debug("dropped learner %s", name)
+        self._SyncObj__readonlyNodes.discard(NamedNode(name))
+        if name not in self._configuration.names:
+            self._progress.reset(name, "next_index", "match_index")
+            self._disconnect(name)
+
+    def mark_removed(self) -> None:
+        """Leave the cluster: from now on this node does not vote, campaign or serve."""
+        if self.removed:
+            return
+        self._debug("removed from the cluster")
+        self.removed = True
+        self._fail_leader_requests()
+        self._SyncObj__setState(_FOLLOWER)
+        self._SyncObj__raftLeader = None
+        for name in self._known_names() | self.guests():
+            if name != self.name:
+                self._disconnect(name)
+
+    def _may_change_configuration(self) -> bool:
+        """Allow one change at a time, and only after the leader has committed in its own term."""
+        return self.is_ready() and not self.log.changes_above(self.applied_index())
+
+    def _append_change(self) -> None:
+        request, self._change = self._change, None
+        if request is None:
+            return
+        if not self._may_change_configuration():
+            self._fail(
+                request.ticket,
+                MembershipBusyError("an earlier membership change is not committed yet; try again"),
+            )
+            return
+        connected = [name for name in self._known_names() if self.is_connected(name)]
+        error = configuration.change_error(
+            self._configuration, request.change, request.member, self.name, connected
+        )
+        if error:
+            self._fail(request.ticket, MembershipRejectedError(error))
+            return
+        existing = self._configuration.get(request.member.name)
+        member = existing if request.change is Change.REMOVE and existing else request.member
+        self._update_library_voters(request.change, member.name)
+        payload = configuration.encode_change(request.change, member)
+        self._append(MEMBERSHIP + payload, [request.ticket])
+        self._refresh_configuration()
+
+    def _update_library_voters(self, change: Change, name: str) -> None:
+        """Make the library use the new voters at once. A promoted learner keeps its progress."""
+        was_learner = self._learners.pop(name, None) is not None
+        progress = self._progress[name]
+        indexes = progress.next_index, progress.match_index
+        self._SyncObj__readonlyNodes.discard(NamedNode(name))
+        self._SyncObj__doChangeCluster((change.value, name))
+        if was_learner and change is Change.ADD:
+            progress.next_index, progress.match_index = indexes
+
+    def _raise_level(self) -> None:
+        """Raise the feature level to the highest that all voters and learners support."""
+        members = [*self._configuration.members, *self._learners.values()]
+        level = min(map(self.level_of, members))
+        if level > self._configuration.level and self._may_change_configuration():
+            payload = configuration.encode_change(Change.RAISE, level)
+            self._append(MEMBERSHIP + payload, [])
+            self._refresh_configuration()
+
+    def _on_changes_applied(self, changes: list[bytes]) -> None:
+        """Disconnect removed members. They learn of their removal when they reconnect."""
+        self._debug("applied the configuration change at index %d", self.applied_index())
+        for payload in changes:
+            change, subject = configuration.decode_change(payload)
+            if isinstance(subject, int):
+                continue
+            if change is Change.REMOVE and subject.name != self.name:
+                self._disconnect(subject.name)
+        self._refresh_configuration()
+        if self.uuid in self._applied_configuration.removed:
+            self.mark_removed()
+
+    def _stored_configuration(self) -> Configuration:
+        stored = self.machine.configuration()
+        return configuration.decode_configuration(stored) if stored else self._initial_configuration
+
+    def _latest_configuration(self) -> Configuration:
+        unapplied = self.log.changes_above(self.applied_index())
+        return configuration.apply_changes(self._applied_configuration, unapplied)
+
+    def _refresh_configuration(self) -> None:
+        """Adopt the latest configuration in the log, and update the connections to match."""
+        self._seen_changes_epoch = self.log.changes_epoch
+        previous, previous_names = self._configuration, self._known_names()
+        self._configuration = latest = self._latest_configuration()
+        if latest != previous:
+            self._debug("voters are now %s, feature level %d", sorted(latest.names), latest.level)
+        library_voters = {node.id for node in self._SyncObj__otherNodes}
+        if library_voters != latest.names - {self.name}:
+            raise SafetyViolationError(
+                f"pysyncobj's other voters are {sorted(library_voters)}, but the log's voters are "
+                f"{sorted(latest.names)}"
+            )
+        self._dial_members()
+        for name in previous_names - self._known_names():
+            self._disconnect(name)
+
+    def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> tuple[str, str] | None:
+        """Decode a membership entry that the library appends or truncates on a follower."""
+        if command[:1] != MEMBERSHIP:
+            return None
+        change, subject = configuration.decode_change(command[1:])
+        return None if isinstance(subject, int) else (change.value, subject.name)
+
+    def _SyncObj__changeCluster(self, request: object) -> bool:
+        raise SafetyViolationError("membership changes must go through RaftNode.change")
+
+    # -- Connections to peers
+
+    def is_connected(self, name: str) -> bool:
+        return name == self.name or name in self._SyncObj__connectedNodes
+
+    def link_up(self, name: str) -> None:
+        self._transport.link_up(name)
+
+    def link_down(self, name: str) -> None:
+        self._transport.link_down(name)
+
+    def accept_peer(self, member: Member) -> None:
+        """Connect back to a peer that has connected to us, so that it can get responses.
+
+        A peer that our log does not list becomes a guest. It may be a recently added member, or
+        this node may be waiting to be added.
+        """
+        known = self._configuration.get(member.name) or self._learners.get(member.name)
+        linked = self._guests.get(member.name, known)
+        if linked is not None and linked.uuid != member.uuid:
+            # The existing connections belong to another data directory with the same name.
+            self._disconnect(member.name)
+        if known is not None and known.uuid == member.uuid:
+            self._links.dial(known.name, known.peer_address, known.uuid)
+            return
+        if len(self._guests) >= _GUESTS_MAX:
+            self._disconnect(next(iter(self._guests)))
+        self._guests[member.name] = member
+        self._links.dial(member.name, member.peer_address, member.uuid)
+
+    def set_peer_level(self, name: str, level: int) -> None:
+        """Record the highest feature level that a peer supports, until it disconnects."""
+        self._progress[name].feature_level = level
+
+    def peer_closed(self, name: str) -> None:
+        """Handle a connection closed by the peer. If it was the leader, start an election soon."""
+        self._progress.reset(name, "feature_level")
+        if name in self._guests:
+            self._disconnect(name)
+        if name != self.leader_name() or self.is_leader():
+            return
+        self._debug("leader %s closed its connection: shortening the election timeout", name)
+        self._leader_heard_at = _LONG_AGO
+        self._SyncObj__raftLeader = None
+        soon = self._now() + self._random.uniform(0.05, self._timing.hasten_max_s)
+        self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
+
+    def guests(self) -> frozenset[str]:
+        """Return the names of connected peers that our log does not list."""
+        return frozenset(self._guests)
+
+    def peer(self, name: str) -> Member:
+        """Return the guest, learner or voter with this name, or raise KeyError."""
+        members = {member.name: member for member in self._configuration.members}
+        return {**members, **self._learners, **self._guests}[name]
+
+    def _is_guest(self, node: NamedNode) -> bool:
+        """Whether the peer must be left out of elections, commits and read confirmations.
+
+        Names can be reused, so a guest may have a voter's name but a different data directory.
+        """
+        return node.id in self._guests
+
+    def _known_names(self) -> set[str]:
+        applied = self._applied_configuration
+        return {self.name, *self._configuration.names, *applied.names, *self._learners}
+
+    def _dial_members(self) -> None:
+        for member in self._configuration.members:
+            guest = self._guests.get(member.name, member)
+            if member.name != self.name and guest.uuid == member.uuid:
+                self._guests.pop(member.name, None)
+                self._links.dial(member.name, member.peer_address, member.uuid)
+
+    def _disconnect(self, name: str) -> None:
+        self._guests.pop(name, None)
+        self._progress.reset(name, "feature_level", "committed_as_leader")
+        self._SyncObj__connectedNodes.discard(NamedNode(name))
+        self._links.drop(name)
+
+    # -- Snapshots (paper §7)
+
+    def _offer_snapshot(self, name: str, offer: Offer) -> None:
+        message: SnapshotOffer = {
+            "type": "x_snap_offer",
+            "term": self.term(),
+            "snapshot_id": offer.snapshot_id,
+            "snap_index": offer.position.index,
+            "snap_term": offer.position.term,
+        }
+        progress = self._progress[name]
+        if progress.offered_snapshot_id != offer.snapshot_id:
+            progress.offered_snapshot_id = offer.snapshot_id
+            self._debug("offering snapshot %s to %s", offer.snapshot_id, name)
+        self._send(name, message)
+
+    def _on_snapshot_offer(self, node: NamedNode, message: SnapshotOffer) -> None:
+        self._record_leader_contact(node)
+        # To the library this is a heartbeat that updates only the term, leader and election timer.
+        heartbeat = {"type": "append_entries", "term": message["term"], "commit_index": 0}
+        self._pass_to_library(node, heartbeat)
+        self._request_round = message["x_round"]
+        position = Position(message["snap_index"], message["snap_term"])
+        try:
+            if position.index <= self.applied_index():
+                self._ack_override = position.index + 1
+            else:
+                self._snapshots.offered(node.id, Offer(message["snapshot_id"], position))
+            self._SyncObj__sendNextNodeIdx(node)
+        finally:
+            self._request_round, self._ack_override = 0, None
+
+    def install(self, directory: Path, position: Position) -> bool:
+        """Replace the state with a downloaded snapshot. Returns False if it is stale or invalid."""
+        if position.index <= self.applied_index():
+            return False
+        try:
+            self.machine.install(directory)
+        except SnapshotRejectedError as error:
+            self._debug("rejected the snapshot at index %d: %s", position.index, error)
+            self._snapshots.refuse(str(error))
+            return False
+        # A crash here leaves the log behind the state machine. The next startup resets the log.
+        if self.log.contains(*position):
+            self.log.compact(position.index)
+        else:
+            self.log.reset(*position)
+        self._debug("installed the snapshot at index %d, term %d", position.index, position.term)
+        self._SyncObj__raftLastApplied = position.index
+        self._SyncObj__raftCommitIndex = max(self.commit_index(), position.index)
+        self._applied_configuration = self._stored_configuration()
+        others = self._latest_configuration().names - {self.name}
+        self._SyncObj__updateClusterConfiguration([NamedNode(name) for name in sorted(others)])
+        self._refresh_configuration()
+        return True
+
+    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
+        raise SafetyViolationError("pysyncobj must not load its own snapshots")
+
+    # -- Log compaction (dissertation §5.2)
+
+    def erase_log(self, index: int) -> None:
+        """Remove entries up to `index`, and all existing snapshots, from disk as soon as possible.
+
+        Any existing snapshot may contain erased data, whatever its index. A follower that needs the
+        entries or the snapshot delays their removal while it makes progress, because frequent
+        erasures could otherwise keep it from catching up. If it stalls, it gets a new snapshot.
+        """
+        self._debug("erasing the log up to index %d", index)
+        self._erase_index = max(self._erase_index, index)
+        self._erase_snapshots_before = self.applied_index() + 1
+        self.log.journal.begin_segment()
+
+    def _SyncObj__tryLogCompaction(self) -> None:
+        """Compact the log, but never past what is durable in the state machine.
+
+        Entries that a follower needs are kept until the log takes too much disk space. Without
+        them it would download another snapshot, and under steady writes it would never catch up.
+        """
+        journal, now = self.log.journal, self._now()
+        if self._erase_snapshots_before and self._active_snapshot_index() is None:
+            self._snapshots.drop_older(self._erase_snapshots_before)
+            self._erase_snapshots_before = 0
+        if journal.first_index <= self._erase_index:
+            self._compact_erased()
+            return
+        limit = self._bounds.journal_bytes_retained_max
+        if now < self._next_compaction_at or journal.bytes_retained <= limit:
+            return
+        self._next_compaction_at = now + _COMPACTION_INTERVAL_S
+        target = min(self.applied_index(), journal.index_within(limit // 2))
+        if journal.bytes_retained <= max(limit, self._catch_up_bytes_max()):
+            target = min([target, *self._needed_indexes().values()])
+            if (pinned := self._snapshots.pinned_index()) is not None:
+                target = min(target, pinned)
+        self._compact(target)
+
+    def _compact_erased(self) -> None:
+        """Compact past the erased entries, unless a follower that is making progress needs them."""
+        log, applied = self.log, self.applied_index()
+        if not self.is_leader() and self._erase_index < applied == log.last_index:
+            # Compaction cannot remove the last segment, and the next entry may not come soon.
+            self.machine.sync()
+            log.reset(applied, log.term_at(applied))
+            self._debug("reset the log to index %d", applied)
+            return
+        cutoff = self._now() - _FOLLOWER_STALL_S
+        needed = [
+            index
+            for name, index in self._needed_indexes().items()
+            if self._progress[name].advanced_at > cutoff
+        ]
+        if (index := self._active_snapshot_index()) is not None:
+            needed.append(index)
+        if needed and log.journal.bytes_retained <= self._catch_up_bytes_max():
+            applied = min(applied, *needed)
+        self._compact(applied)
+
+    def _compact(self, index: int) -> None:
+        if self.log.journal.can_cut_to(index):
+            self.log.journal.run_long(self.machine.sync)
+            self.log.compact(index)
+            self._debug("compacted the log: it now starts at index %d", self.log.first_index)
+
+    def _catch_up_bytes_max(self) -> int:
+        """Return how large the log may grow for lagging followers; at most 0 on a full disk."""
+        available = self.log.journal.free_bytes() - self._bounds.disk_reserve_bytes
+        # A follower that downloads a large snapshot needs every entry written in the meantime.
+        needed_max = max(self._bounds.journal_bytes_held_max, self._snapshots.pinned_bytes())
+        return min(needed_max, available // 4)
+
+    def _needed_indexes(self) -> dict[str, int]:
+        """Return the index from which each responsive follower still needs the log."""
+        if not self.is_leader():
+            return {}
+        first_index, cutoff = self.log.first_index, self._now() - _FOLLOWER_SILENCE_S
+        return {
+            name: progress.match_index or first_index
+            for name, progress in self._progress.items()
+            if progress.responded_at > cutoff
+            and self.is_connected(name)
+            and progress.next_index > first_index
+        }
+
+    def _active_snapshot_index(self) -> int | None:
+        """Return the index of our snapshot if a follower that needs it is making progress."""
+        index = self._snapshots.pinned_index()
+        if index is None or not self.is_leader():
+            return None
+        receivers = self._snapshots.receivers_since(self._now() - _FOLLOWER_STALL_S)
+        return index if any(self.match_index(name) < index for name in receivers) else None
+
+    # -- Faster versions of the log accessors that the library calls many times per tick
+
+    def _SyncObj__getCurrentLogIndex(self) -> int:
+        return self.log.last_index
+
+    def _SyncObj__getCurrentLogTerm(self) -> int:
+        return self.log.last_position[0]
+
+    def _SyncObj__getPrevLogIndexTerm(self, nextNodeIndex: int) -> tuple[int | None, int | None]:
+        previous = nextNodeIndex - 1
+        if not self.log.first_index <= previous <= self.log.last_index:
+            return None, None
+        return previous, self.log.term_at(previous)
+
+    def _SyncObj__getEntries(
+        self, fromIDx: int | None, count: int | None = None, maxSizeBytes: int | None = None
+    ) -> Sequence[LogEntry]:
+        """Return entries from `fromIDx` up to `maxSizeBytes`, or a lazy view without that limit."""
+        if fromIDx is None or fromIDx < self.log.first_index:
+            return []
+        stop = self.log.last_index + 1
+        if count is not None:
+            stop = min(stop, fromIDx + count)
+        entries = self.log.journal.view(fromIDx, max(fromIDx, stop))
+        return entries if maxSizeBytes is None else _take_bytes(entries, maxSizeBytes)
+
+
+def _take_bytes(entries: Iterable[LogEntry], bytes_max: int) -> list[LogEntry]:
+    """Return the first entries, up to and including the one that reaches `bytes_max`."""
+    taken: list[LogEntry] = []
+    size_bytes = 0
+    for entry in entries:
+        taken.append(entry)
+        size_bytes += len(entry.payload)
+        if size_bytes >= bytes_max:
+            break
+    return taken

@@ -1,0 +1,73 @@
+"""Linearizable reads without log entries or clocks: ReadIndex (Raft dissertation §6.4). No I/O.
+
+A leader may serve a read once a quorum has responded, in its term, to a message sent after the read
+arrived. No later leader can have been elected before the read, so every write acknowledged by then
+is at or below the commit index recorded with it. Each message carries a round number, which the
+response echoes. A rejected append confirms the round too.
+"""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from statehouse_cluster.interfaces import Ticket
+
+
+class _Batch(NamedTuple):
+    round: int
+    commit_index: int
+    tickets: list[Ticket]
+
+
+class ReadIndex:
+    """The pending linearizable reads of one leader in one term."""
+
+    def __init__(self, term: int) -> None:
+        self.term = term
+        self.round = 0
+        """The round number on outgoing messages."""
+        self._queued: list[Ticket] = []
+        self._batches: list[_Batch] = []
+        self._acked_rounds: dict[str, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._queued) + sum(len(batch.tickets) for batch in self._batches)
+
+    def add(self, tickets: list[Ticket]) -> None:
+        """Queue reads for the next round."""
+        self._queued.extend(tickets)
+
+    def start_round(self, commit_index: int) -> bool:
+        """Move the queued reads into a new round. Returns False if there are none.
+
+        The caller then sends the new round to its peers. It must have applied an entry of its own
+        term: until then its commit index may be lower than that of an earlier leader.
+        """
+        if not self._queued:
+            return False
+        self.round += 1
+        self._batches.append(_Batch(self.round, commit_index, self._queued))
+        self._queued = []
+        return True
+
+    def acknowledge(self, voter: str, round_number: int) -> None:
+        """Record that `voter` has responded, in this term, to a message of this round."""
+        if round_number > self._acked_rounds.get(voter, 0):
+            self._acked_rounds[voter] = round_number
+
+    def take_ready(self, other_voters: Collection[str], applied_index: int) -> list[Ticket]:
+        """Remove and return the reads that can be served now."""
+        ready: list[Ticket] = []
+        while self._batches:
+            batch = self._batches[0]
+            acks = 1 + sum(self._acked_rounds.get(name, 0) >= batch.round for name in other_voters)
+            if acks * 2 <= len(other_voters) + 1 or applied_index < batch.commit_index:
+                break
+            ready.extend(batch.tickets)
+            del self._batches[0]
+        return ready
+
+    def drain(self) -> list[Ticket]:
+        """Remove and return all pending reads, after leadership is lost."""
+        pending = [ticket for batch in self._batches for ticket in batch.tickets] + self._queued
+        self._batches, self._queued = [], []
+        return pending
