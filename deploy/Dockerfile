@@ -10,7 +10,7 @@ WORKDIR /src
 COPY deploy/requirements.lock ./
 RUN pip install --no-cache-dir --require-hashes -r requirements.lock
 COPY LICENSE README.md pyproject.toml ./
-COPY scripts/hatch_metadata.py ./scripts/hatch_metadata.py
+COPY scripts/tools/hatch_metadata.py ./scripts/tools/hatch_metadata.py
 COPY cluster ./cluster
 COPY sdk ./sdk
 COPY statehouse ./statehouse

@@ -1,6 +1,6 @@
 """Calls written as inline code in the documentation match the real signatures.
 
-Code blocks are executed by test_readme.py, but inline code is not.
+Code blocks are executed by test_doc_examples.py, but inline code is not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The console in a real browser. scripts/check_console runs this, with playwright on the path."""
+"""The console in a real browser. Run with scripts/tools/check_console."""
 
 from __future__ import annotations
 

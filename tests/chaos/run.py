@@ -1,6 +1,6 @@
 """One chaos run inside its box: cluster, clients, nemesis, then the verdict on what was seen.
 
-Started by scripts/chaos.py. Leaves report.json in the folder: every figure, every violation.
+Started by scripts/faults/chaos.py. Leaves report.json in the folder: every figure, every violation.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Clients:
 def run(arguments: argparse.Namespace) -> verdict.Verdict:
     """The whole run; raises nothing that the cluster can cause."""
     sandbox.furnish()
-    folder: Path = arguments.folder
+    folder: Path = arguments.directory
     cluster = Cluster(folder, arguments.nodes, Network(), arguments.mutant)
     nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), folder)
     troubles: list[str] = []
@@ -105,7 +105,7 @@ def _settle(cluster: Cluster) -> verdict.Logs:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--minutes", type=float, required=True)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--nodes", type=int, required=True)
@@ -120,7 +120,7 @@ def _parser() -> argparse.ArgumentParser:
 def main() -> int:
     arguments = _parser().parse_args()
     found = run(arguments)
-    (arguments.folder / "report.json").write_text(json.dumps(found.to_dict(), indent=1))
+    (arguments.directory / "report.json").write_text(json.dumps(found.to_dict(), indent=1))
     return 0 if not found.violations else 1
 
 

@@ -15,7 +15,7 @@ from tests.chaos.faults import IsolateFromPeers
 from tests.chaos.needs import needs
 from tests.chaos.nemesis import schedule
 
-SCRIPT = sandbox.ROOT / "scripts" / "chaos.py"
+SCRIPT = sandbox.ROOT / "scripts" / "faults" / "chaos.py"
 FAULTS_MIN = 20
 OPERATIONS_MIN = 20_000
 
@@ -31,7 +31,7 @@ def chaos(*arguments: object) -> subprocess.CompletedProcess[str]:
 @pytest.mark.timeout(960)
 def test_what_was_promised_holds_under_every_kind_of_fault(tmp_path):
     enough = ("--faults-min", FAULTS_MIN, "--operations-min", OPERATIONS_MIN)
-    ended = chaos("--minutes", 1.6, *enough, "--rate", 300, "--folder", tmp_path)
+    ended = chaos("--minutes", 1.6, *enough, "--rate", 300, "--directory", tmp_path)
     print(ended.stdout)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     report = json.loads((tmp_path / "report.json").read_text())
@@ -52,7 +52,7 @@ def test_a_leader_that_answers_reads_without_asking_is_caught_by_both_checkers(t
     ended = chaos(
         *("--minutes", 0.3, "--seed", seed, "--faults-min", faults, "--rate", 500),
         *("--only", IsolateFromPeers.kind, "--mutant", "reads without a round"),
-        *("--folder", tmp_path),
+        *("--directory", tmp_path),
     )
     assert ended.returncode == 1, ended.stdout
     assert "VIOLATION: real_time: " in ended.stdout
@@ -64,10 +64,10 @@ def test_a_leader_that_answers_reads_without_asking_is_caught_by_both_checkers(t
 def test_a_run_that_did_too_little_is_red_and_says_how_to_repeat_it(tmp_path):
     ended = chaos(
         *("--minutes", 0.02, "--seed", 5, "--only", "hand-over", "--rate", 200),
-        *("--operations-min", 1_000_000, "--folder", tmp_path),
+        *("--operations-min", 1_000_000, "--directory", tmp_path),
     )
     assert ended.returncode == 1
-    assert "VIOLATION: too little: " in ended.stdout
+    assert "VIOLATION: insufficient coverage: " in ended.stdout
     assert "operations, at least 1000000 were wanted" in ended.stdout
-    assert "reproduce: scripts/chaos.py --minutes 0.02 --seed 5" in ended.stdout
+    assert "reproduce: scripts/faults/chaos.py --minutes 0.02 --seed 5" in ended.stdout
     assert f"artifacts: {tmp_path}" in ended.stdout

@@ -22,8 +22,13 @@ POINTS_MIN = 10
 @pytest.mark.timeout(900)
 def test_what_was_acknowledged_is_there_after_a_crash_at_any_call(tmp_path):
     needs(missing())
-    command = [sys.executable, str(ROOT / "scripts" / "crashpoints.py"), "--points", str(POINTS)]
-    command += ["--points-min", str(POINTS_MIN), "--folder", str(tmp_path / "points")]
+    command = [
+        sys.executable,
+        str(ROOT / "scripts" / "faults" / "crashpoints.py"),
+        "--points",
+        str(POINTS),
+    ]
+    command += ["--points-min", str(POINTS_MIN), "--directory", str(tmp_path / "points")]
     command += ["--seed", "1"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=840)
     print(ended.stdout)

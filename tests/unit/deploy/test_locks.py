@@ -49,7 +49,7 @@ def pins(lock: str) -> dict[str, str]:
 def test_pins_satisfy_requirements(lock, requirements):
     for requirement in map(Requirement, requirements):
         version = pins(lock).get(canonicalize_name(requirement.name))
-        assert version, f"{requirement} is not pinned: run scripts/lock.py"
+        assert version, f"{requirement} is not pinned: run scripts/tools/lock.py"
         assert version in requirement.specifier, f"{requirement} is pinned to {version}"
 
 

@@ -25,32 +25,32 @@ def soak(monkeypatch):
 
 
 def test_every_part_has_a_time_share_and_minimum_rates(soak):
-    assert set(soak.SHARES) == set(soak.PARTS) == set(soak.A_MINUTE_MIN)
+    assert set(soak.SHARES) == set(soak.PARTS) == set(soak.MIN_PER_MINUTE)
     assert sum(soak.SHARES.values()) == pytest.approx(1.0)
 
 
 def test_part_repeats_until_its_time_is_up(soak, tmp_path):
-    def one_round(part, folder, seconds, draw):
-        part.figures["points"] += 10
+    def one_round(part, directory, seconds, rng):
+        part.counts["points"] += 10
 
     soak.PARTS["crash points"] = one_round
     part = soak.run_part("crash points", tmp_path, 0.2, random.Random(1))
     assert part.rounds > 1
-    assert part.figures["points"] == 10 * part.rounds
-    assert soak.too_little("crash points", part) == []
+    assert part.counts["points"] == 10 * part.rounds
+    assert soak.coverage_violations("crash points", part) == []
 
 
 def test_part_stops_at_the_first_violation(soak, tmp_path):
-    def one_round(part, folder, seconds, draw):
+    def one_round(part, directory, seconds, rng):
         part.violations.append("an acknowledged write is lost")
 
     soak.PARTS["chaos"] = one_round
     part = soak.run_part("chaos", tmp_path, 60, random.Random(1))
     assert part.rounds == 1
-    report = soak.report_of({"chaos": part}, 5)
+    report = soak.build_report({"chaos": part}, 5)
     assert report["violations"] == ["chaos: an acknowledged write is lost"]
     assert json.loads(json.dumps(report)) == report
-    assert "chaos: an acknowledged write is lost" in soak.text_of(report)
+    assert "chaos: an acknowledged write is lost" in soak.format_report(report)
 
 
 def test_a_failed_randomized_test_is_reported_with_its_seed(soak, tmp_path, monkeypatch):
@@ -62,13 +62,15 @@ def test_a_failed_randomized_test_is_reported_with_its_seed(soak, tmp_path, monk
 
     monkeypatch.setattr(soak, "_run", run)
     part = soak.run_part("randomized tests", tmp_path, 60, random.Random(1))
-    assert part.figures["tests"] == 2
+    assert part.counts["tests"] == 2
     assert part.violations[0].startswith(f"reproduce: TEST_SEED={seeds[0]} python -m pytest")
 
 
 def test_low_coverage_is_a_violation(soak):
-    part = soak.Part(minutes=10, figures=soak.Counter(faults=39, operations=100_000))
-    assert soak.too_little("chaos", part) == ["too little: 39 faults in 10 minutes of chaos"]
+    part = soak.Part(minutes=10, counts=soak.Counter(faults=39, operations=100_000))
+    assert soak.coverage_violations("chaos", part) == [
+        "insufficient coverage: 39 faults in 10 minutes of chaos"
+    ]
 
 
 def test_simulation_summary_is_parsed(soak):
@@ -80,11 +82,11 @@ def test_simulation_summary_is_parsed(soak):
 
 
 def test_text_report_includes_all_counts(soak):
-    part = soak.Part(minutes=2, rounds=3, figures=soak.Counter(faults=41), seeds=["7 on 3"])
+    part = soak.Part(minutes=2, rounds=3, counts=soak.Counter(faults=41), seeds=["7 on 3"])
     part.faults["pause"] = 17
-    part.note_worst("longest silence in seconds", 2.5)
-    part.note_worst("longest silence in seconds", 1.5)
-    text = soak.text_of(soak.report_of({"chaos": part}, 5))
-    for figure in ("no violations", "41 faults", "17 x pause", "2.5 longest silence", "7 on 3"):
-        assert figure in text
+    part.note_worst("longest outage in seconds", 2.5)
+    part.note_worst("longest outage in seconds", 1.5)
+    text = soak.format_report(soak.build_report({"chaos": part}, 5))
+    for value in ("no violations", "41 faults", "17 x pause", "2.5 longest outage", "7 on 3"):
+        assert value in text
     assert "pysyncobj 0.3.17" in text

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from scripts.environment import use_project_environment  # noqa: E402
@@ -18,7 +18,7 @@ from scripts.environment import use_project_environment  # noqa: E402
 COMPILE = (
     *("-m", "uv", "pip", "compile", "pyproject.toml", "--quiet", "--no-sources"),
     *("--universal", "--python-version=3.11", "--no-annotate"),
-    *("--no-emit-package=statehouse-client", "--custom-compile-command=scripts/lock.py"),
+    *("--no-emit-package=statehouse-client", "--custom-compile-command=scripts/tools/lock.py"),
 )
 DEPLOYMENT = ("--group=build", "--generate-hashes", "--output-file=deploy/requirements.lock")
 # The constraint makes the tests run against the versions that are deployed.

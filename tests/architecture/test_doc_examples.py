@@ -1,4 +1,4 @@
-"""What README.md and the guides show works as shown, against a real cluster of three nodes."""
+"""The code examples in README.md and the guides run against a real three-node cluster."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ GUIDES = sorted(
 )
 PAGES = ("README.md", "docs/cli.md", *GUIDES)
 
-# The addresses a reader's cluster has, as the pages write them, the longest first.
-WRITTEN_ENDPOINTS = (
+# The example addresses in the pages, which are replaced by the test cluster's. Longest first.
+EXAMPLE_ENDPOINTS = (
     "localhost:50051,localhost:50052,localhost:50053",
     "127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053",
     "localhost:50051",
@@ -31,16 +31,21 @@ def snippets(page: str) -> list[markdown.Snippet]:
     return markdown.snippets(page, (ROOT / page).read_text("utf-8"))
 
 
-WRITTEN = [page for page in PAGES if (ROOT / page).exists()]
-NOT_RUN = [one for page in WRITTEN for one in snippets(page) if one.runs and one.not_run]
+EXISTING_PAGES = [page for page in PAGES if (ROOT / page).exists()]
+NOT_RUN = [
+    snippet
+    for page in EXISTING_PAGES
+    for snippet in snippets(page)
+    if snippet.runs and snippet.not_run
+]
 
 
-# A page may run a hundred programs, and a busy machine takes a second to start one.
+# A page may start a hundred processes, each of which takes a second on a busy machine.
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", WRITTEN)
-def test_the_snippets_of_the_page_work(page, cluster, tmp_path, monkeypatch):
+@pytest.mark.parametrize("page", EXISTING_PAGES)
+def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
-    # Pages use the same plain names for their agents: each gets a world of its own.
+    # Pages reuse the same agent IDs, so each gets its own namespace.
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", f"page-{page}-{os.getpid()}")
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path)
@@ -48,11 +53,11 @@ def test_the_snippets_of_the_page_work(page, cluster, tmp_path, monkeypatch):
         snippets(page),
         folder=tmp_path,
         environment=os.environ,
-        replacements=dict.fromkeys(WRITTEN_ENDPOINTS, cluster.endpoints),
+        replacements=dict.fromkeys(EXAMPLE_ENDPOINTS, cluster.endpoints),
     )
-    assert ran > 0, f"{page} shows nothing that runs"
+    assert ran > 0, f"{page} has no runnable example"
 
 
 @pytest.mark.parametrize("snippet", NOT_RUN, ids=lambda snippet: snippet.place)
-def test_the_snippet_is_exempt_for_a_reason(snippet):
+def test_example_is_skipped_with_a_reason(snippet):
     pytest.skip(snippet.not_run)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Run a command while periodically freezing it, to imitate stalls of a busy or virtual machine.
 
-    sudo scripts/standstill.py [--seed S] [--every-s 5] [--longest-s 2.5] COMMAND...
+    sudo scripts/faults/standstill.py [--seed S] [--every-s 5] [--longest-s 2.5] COMMAND...
 
 The cgroup freezer pauses and resumes all of the command's processes together, while clocks keep
 running. A test that fails under it depends on timing. Exits with the command's status.

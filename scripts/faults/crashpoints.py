@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Kill nodes at chosen system calls, and check their state after they restart.
 
-    scripts/crashpoints.py [--points 30 | --all] [--seed S] [--folder DIR]
+    scripts/faults/crashpoints.py [--points 30 | --all] [--seed S] [--directory DIR]
 
 A crash point is the Nth time that a thread makes a call such as fdatasync, rename or write. The
 last line is a summary. Exit status: 0 if there was no violation; 1 if there was, and the printed
@@ -18,7 +18,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from scripts.environment import use_project_environment  # noqa: E402
@@ -40,7 +40,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--all", action="store_true", help="every point of every role (hours)")
     parser.add_argument("--seed", type=int, help="default: random")
     parser.add_argument("--points-min", type=int, default=1, help="fail if fewer points are hit")
-    parser.add_argument("--folder", type=Path, help="keep all artifacts here, even on success")
+    parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 
 
@@ -50,23 +50,23 @@ def main() -> int:
         print(f"crashpoints: cannot run here: {reason}", file=sys.stderr)
         return EXIT_CANNOT_RUN
     seed = random.randrange(1 << 32) if arguments.seed is None else arguments.seed
-    folder = arguments.folder or Path(tempfile.mkdtemp(prefix="crashpoints-"))
-    folder = folder.resolve()
-    outcome = run(folder, seed, None if arguments.all else arguments.points)
+    directory = arguments.directory or Path(tempfile.mkdtemp(prefix="crashpoints-"))
+    directory = directory.resolve()
+    outcome = run(directory, seed, None if arguments.all else arguments.points)
     tried = outcome.points + len(outcome.missed)
     if outcome.points < arguments.points_min:
-        outcome.violations.append(f"too little: {outcome.points} points were hit")
+        outcome.violations.append(f"insufficient coverage: {outcome.points} points were hit")
     if len(outcome.missed) > tried * MISSED_SHARE_MAX:
-        outcome.violations.append(f"too little: missed {', '.join(outcome.missed)}")
-    (folder / "report.json").write_text(json.dumps(outcome.to_dict(), indent=1))
+        outcome.violations.append(f"insufficient coverage: missed {', '.join(outcome.missed)}")
+    (directory / "report.json").write_text(json.dumps(outcome.to_dict(), indent=1))
     for violation in outcome.violations:
         print(f"VIOLATION: {violation}")
     if outcome.violations:
         wanted = "--all" if arguments.all else f"--points {arguments.points}"
-        print(f"reproduce: scripts/crashpoints.py {wanted} --seed {seed}")
-        print(f"artifacts: {folder}")
-    elif arguments.folder is None:
-        shutil.rmtree(folder)
+        print(f"reproduce: scripts/faults/crashpoints.py {wanted} --seed {seed}")
+        print(f"artifacts: {directory}")
+    elif arguments.directory is None:
+        shutil.rmtree(directory)
     roles = ", ".join(f"{count} {role}" for role, count in outcome.points_by_role.items())
     counted = f"{outcome.points} points ({roles}), {len(outcome.missed)} missed"
     print(

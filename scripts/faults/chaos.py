@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Inject faults into a real cluster under load, and check every response that it gave.
 
-    scripts/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
+    scripts/faults/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
 
 The seed determines the fault schedule. Needs root, because the nodes run in temporary network
 namespaces. The last line is a summary. Exit status: 0 if there was no violation; 1 if there was,
@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from scripts.environment import use_project_environment  # noqa: E402
@@ -56,14 +56,14 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="disable a safety check in the nodes; see scripts/simulate.py --list-mutants",
     )
-    parser.add_argument("--folder", type=Path, help="keep all artifacts here, even on success")
+    parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 
 
-def _report(folder: Path) -> dict[str, Any]:
+def _report(directory: Path) -> dict[str, Any]:
     """Load the run's report. A missing report counts as a violation."""
     try:
-        report: dict[str, Any] = json.loads((folder / "report.json").read_text())
+        report: dict[str, Any] = json.loads((directory / "report.json").read_text())
     except FileNotFoundError:
         return {"violations": ["the run aborted before its history was checked"]}
     return report
@@ -74,7 +74,7 @@ def _violations(report: dict[str, Any], arguments: argparse.Namespace) -> list[s
     for what in ("faults", "operations"):
         done, wanted = report.get(what, 0), getattr(arguments, f"{what}_min")
         if done < wanted:
-            violations.append(f"too little: {done} {what}, at least {wanted} were wanted")
+            violations.append(f"insufficient coverage: {done} {what}, at least {wanted} required")
     return violations
 
 
@@ -84,31 +84,31 @@ def main() -> int:
         print(f"chaos: cannot run here: {reason}", file=sys.stderr)
         return EXIT_CANNOT_RUN
     seed = random.randrange(1 << 32) if arguments.seed is None else arguments.seed
-    folder = arguments.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
-    folder = folder.resolve()
-    folder.mkdir(parents=True, exist_ok=True)
+    directory = arguments.directory or Path(tempfile.mkdtemp(prefix="chaos-"))
+    directory = directory.resolve()
+    directory.mkdir(parents=True, exist_ok=True)
     options = ["--minutes", f"{arguments.minutes:g}", "--seed", str(seed)]
     options += ["--nodes", str(arguments.nodes), "--rate", f"{arguments.rate:g}"]
     options += ["--faults-min", str(arguments.faults_min)]
     options += ["--operations-min", str(arguments.operations_min)]
     options += ["--mutant", arguments.mutant]
     options += [word for kind in arguments.only for word in ("--only", kind)]
-    sandbox.run_inside("tests.chaos.run", ["--folder", str(folder), *options])
-    report = _report(folder)
+    sandbox.run_inside("tests.chaos.run", ["--directory", str(directory), *options])
+    report = _report(directory)
     violations = _violations(report, arguments)
     for violation in violations:
         print(f"VIOLATION: {violation}")
     if violations:
-        print(f"reproduce: scripts/chaos.py {shlex.join(options)}")
-        print(f"artifacts: {folder}")
+        print(f"reproduce: scripts/faults/chaos.py {shlex.join(options)}")
+        print(f"artifacts: {directory}")
     verdict = f"{len(violations)} violations" if violations else "0 violations"
     kinds = len(report.get("faults_by_kind", {}))
     print(
         f"chaos: seed {seed}, {arguments.nodes} nodes, {report.get('faults', 0)} faults of "
         f"{kinds} kinds, {report.get('operations', 0)} operations, {verdict}"
     )
-    if not violations and arguments.folder is None:
-        shutil.rmtree(folder)
+    if not violations and arguments.directory is None:
+        shutil.rmtree(directory)
     return 1 if violations else 0
 
 
