@@ -82,6 +82,32 @@ def test_an_erasure_names_and_erases_only_what_the_user_may(secure):
         assert admin.get("blind", "phone", namespace="gdpr") is None
 
 
+def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
+    secure.admit("planner", Grant.on("plan/*", "read"), Grant.on("plan/own*", "erase"))
+    with secure.client() as admin, secure.client("planner") as planner:
+        admin.put("own", "phone", "555-0199", namespace="plan")
+        for parent, fork in (("own", "foreign"), ("foreign", "own-copy")):
+            admin.fork(parent, fork, namespace="plan")
+            admin.put(fork, "phone", "555-0100", namespace="plan")
+        erase = partial(planner.erase, everything=True, forks=True, namespace="plan", wait_s=0)
+        assert refused(erase, "foreign") == "planner erase plan/foreign"
+        assert admin.get("own-copy", "phone", namespace="plan") == "555-0100"
+        for erased in (erase("own", dry_run=True), erase("own")):
+            assert [fork.agent for fork in erased.forks] == ["own-copy"]
+            assert [copy.agent for copy in erased.remaining] == ["foreign"]
+
+
+def test_a_dry_run_does_not_disclose_the_keys_of_a_hidden_fork(secure):
+    secure.admit("prober", Grant.on("probe/own", "read", "write"))
+    with secure.client() as admin, secure.client("prober") as prober:
+        prober.put("own", "unrelated", 1, namespace="probe")
+        admin.fork("own", "hidden", namespace="probe")
+        admin.put("hidden", "patient/ada", 1, namespace="probe")
+        for guess in ("patient/ada", "patient/bob"):
+            prober.put("own", guess, 1, namespace="probe")
+            assert prober.erase("own", key=guess, dry_run=True, namespace="probe").incomplete
+
+
 def test_a_user_reads_and_writes_what_the_roles_say(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         clerk.put("bill-1", "total", 12)

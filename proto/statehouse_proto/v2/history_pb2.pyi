@@ -1344,6 +1344,7 @@ class ErasureReach(_message.Message):
     REUSED_FIELD_NUMBER: _builtins.int
     FOUND_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    DENIED_FIELD_NUMBER: _builtins.int
     agent_id: _builtins.str
     relation: _builtins.str
     """"self": what the erasure covers, inherited values included.
@@ -1360,9 +1361,11 @@ class ErasureReach(_message.Message):
     found: _builtins.bool
     """Of "self": some generation of the agent wrote or inherited such a key."""
     incomplete: _builtins.bool
-    """Of "self": agents that the caller may not read hold values, or there are more than 10,000
+    """Of "self": agents that the caller may not read may hold values, or there are more than 10,000
     forks or merged agents.
     """
+    denied: _builtins.bool
+    """The caller may not erase this agent."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 100 of "self", the first 5 of others."""
@@ -1379,10 +1382,11 @@ class ErasureReach(_message.Message):
         reused: _builtins.bool = ...,
         found: _builtins.bool = ...,
         incomplete: _builtins.bool = ...,
+        denied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "found", b"found", "incomplete", b"incomplete", "key_count", b"key_count", "keys", b"keys", "relation", b"relation", "removed", b"removed", "reused", b"reused", "version_count", b"version_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "denied", b"denied", "found", b"found", "incomplete", b"incomplete", "key_count", b"key_count", "keys", b"keys", "relation", b"relation", "removed", b"removed", "reused", b"reused", "version_count", b"version_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -138,12 +138,13 @@ def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
 
 def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.ErasureReach]:
     """The forks that need a commit of their own, each before its parent."""
+    if not request.forks or preview.own.denied:
+        return []  # A call that is going to be denied must not erase anything first.
     return [
         fork
         for fork in reversed(preview.related)
-        if request.forks
-        and fork.relation == "fork"
-        and not fork.reused
+        if fork.relation == "fork"
+        and not (fork.reused or fork.denied)
         and (fork.key_count or (request.remove and not fork.removed))
     ]
 
@@ -151,7 +152,7 @@ def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.Era
 async def _erase_fork(
     session: Session, request: ErasureRequest, fork: wire.ErasureReach
 ) -> list[Erased]:
-    """Returns no result if the caller may not erase the fork; it then counts as a copy."""
+    """Returns no result if the caller may no longer erase the fork; it then counts as a copy."""
     request = request._replace(agent_id=fork.agent_id)
     own = (await _preview(session, request)).own
     try:

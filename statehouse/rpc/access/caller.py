@@ -79,6 +79,10 @@ class Caller:
         """Whether the caller may read anything in the namespace."""
         return True
 
+    def may_erase(self, namespace: str, agent_id: str) -> bool:
+        """Whether the caller may erase and remove an agent."""
+        return True
+
     def credentials(self) -> Headers:
         """What lets this node make a call to another one for the caller; None: as itself."""
         return None
@@ -196,6 +200,10 @@ class KnownCaller(Caller):
     def sees_any_of(self, namespace: str) -> bool:
         rights = self.rights()
         return rights is None or rights.may_read_any_of(namespace)
+
+    def may_erase(self, namespace: str, agent_id: str) -> bool:
+        rights = self.rights()
+        return rights is None or rights.allow(Need(access.ERASE, namespace, agent_id))
 
     def credentials(self) -> Headers:
         if self._header:

@@ -278,6 +278,8 @@ class HistoryService:
 
             def build(rows: list[ErasureRow]) -> history_pb2.PreviewErasureResponse:
                 agents = [history_pb2.ErasureReach(**structs.asdict(row)) for row in rows]
+                for agent in agents:
+                    agent.denied = not caller.may_erase(namespace, agent.agent_id)
                 return history_pb2.PreviewErasureResponse(agents=agents, served_at=view.commit_ts)
 
             rows: Iterator[ErasureRow | None] = iter(())

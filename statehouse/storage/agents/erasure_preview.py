@@ -104,6 +104,10 @@ class ErasurePreview:
             related[name] = "fork", [self._whole(name)] if related.pop(name, None) else levels
         is_hidden = False
         for name, (relation, levels) in related.items():
+            if relation != "ancestor" and not sees(name):
+                # Whatever it holds: otherwise the caller could probe its key names by prefix.
+                is_hidden = True
+                continue
             before = self._before if relation == "ancestor" else self._last + 1
             count = yield from self._count(levels, 1, before, _COPY_KEYS_SHOWN, masks=False)
             if not sees(name):
