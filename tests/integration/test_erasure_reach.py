@@ -199,3 +199,17 @@ def test_versions_that_one_commit_wrote_to_two_agents_are_counted_separately(cli
     client.remove_agent("copy")
     client.fork("thread", "copy")
     assert client.erase("copy", key="phone", dry_run=True).version_count == 2
+
+
+def test_a_key_that_already_reads_as_erased_is_not_deleted(client):
+    client.put("thread", "phone", "555-0199")
+    client.fork("thread", "copy")
+    point = client.head().commit_ts
+    client.erase("copy", key="phone", wait_s=0)
+    client.remove_agent("thread")
+    # It inherits its own earlier generation, through a fork that has erased the value.
+    client.fork("copy", "thread", at=point)
+    before = client.get_state("thread", "phone")
+    client.erase("thread", key="phone", wait_s=0)
+    after = client.get_state("thread", "phone")
+    assert (before.erased, after.erased, after.version) == (True, True, before.version)
