@@ -19,10 +19,10 @@ import sys
 import tempfile
 import traceback
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from copy import deepcopy
 from datetime import UTC, datetime
-from itertools import chain, repeat
+from itertools import chain
 from multiprocessing import get_context
 from pathlib import Path
 from random import Random
@@ -265,7 +265,9 @@ def main():
     arguments = parser.parse_args()
     seeds, total = range(arguments.start, arguments.start + arguments.seeds), Counter()
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as workers:
-        for counts, report in workers.map(_run_in_worker, seeds, repeat(arguments.verbose)):
+        runs = [workers.submit(_run_in_worker, seed, arguments.verbose) for seed in seeds]
+        for run in as_completed(runs):
+            counts, report = run.result()
             total += counts
             print(report, flush=True)
     passed, failed = total.pop("passed", 0), total.pop("failed", 0)

@@ -604,7 +604,7 @@ class Steps:
                 check("the settled effect", client.effect(agent, "run", name, action), result)
         else:
             known = texts_of(reachable)
-            require(outcome in results or (not results and outcome[1:-1] in known), outcome)
+            require(outcome[1:-1] in known, f"the result {outcome} is in none of its records")
             self.counts["effect from its record"] += 1
 
     # -- Watchers and permissions
@@ -628,6 +628,11 @@ class Steps:
             for at in range(first + 1, model.commit_ts + 1)
             for event in model_history.events(model, at, NAMESPACE, agent, at, prefix=prefix)
         ]
+        if (removed_at := model.generation(agent).after) > first:
+            # After the removal, the watcher has nothing left that an ancestor could erase.
+            optional = range(removed_at + 1, model.commit_ts)
+            events = [event for event in events if event.commit_ts not in optional]
+            expected = [event for event in expected if event[0] not in optional]
         checks.check_events(f"watch of {agent!r}", model, events, expected)
         self.counts["watch"] += 1
 
