@@ -213,3 +213,14 @@ def test_a_key_that_already_reads_as_erased_is_not_deleted(client):
     client.erase("thread", key="phone", wait_s=0)
     after = client.get_state("thread", "phone")
     assert (before.erased, after.erased, after.version) == (True, True, before.version)
+
+
+def test_a_fork_is_not_sent_an_erasure_from_before_its_parent_was_forked(client):
+    client.put("copy", "phone", "555-0100")
+    client.remove_agent("copy")
+    point = client.put("thread", "phone", "555-0199")
+    client.erase("copy", key="phone", wait_s=0)
+    client.fork("thread", "copy")
+    client.fork("copy", "what-if", at=point)
+    assert client.get("what-if", "phone") == "555-0199"
+    assert replay_state(client.replay("what-if")).records["phone"].value == "555-0199"

@@ -40,7 +40,9 @@ def later_erasures(rows: Rows, levels: Sequence[Level], first: int, last: int) -
     # A reused name can have two levels; the nearer one accounts for all that follows its start.
     ends = {level.agent: level.since for level in levels[:1]}
     for index, level in enumerate(levels[1:], 1):
-        after, end = max(first - 1, level.through), min(last, ends.get(level.agent, last))
+        # A fork point can precede the parent's generation, and so can the erasures after it.
+        after = max(first - 1, level.through, level.since)
+        end = min(last, ends.get(level.agent, last))
         ends[level.agent] = level.since
         for erasure in erasures_of(rows, level.agent, after, end):
             found[erasure.commit_ts] = index
