@@ -1,7 +1,7 @@
 """Keeps a knowledge graph with the tools, and from the file, of MCP's reference memory server.
 
-Each entity is a key `entity/<random id>` and each relation a key `relation/<random id>`. Names are
-only in the values, because key names cannot be erased; so every call reads the whole graph. Keys
+Each entity is a key `entity/<opaque id>` and each relation a key `relation/<opaque id>`. Names are
+only in the values, because key names cannot be erased; a `NameIndex` finds their keys. Keys
 that earlier releases named after their content stay in use, like any other id.
 """
 
@@ -12,7 +12,6 @@ import json
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from typing_extensions import TypedDict  # comes with mcp, which takes no other before Python 3.12
@@ -21,11 +20,12 @@ from statehouse import InvalidRequestError, InvalidValueError, NotFoundError, Sc
 from statehouse_integrations.batching import OPERATIONS_MAX, batches
 from statehouse_integrations.clients import arun, verifying
 from statehouse_integrations.deletion import finish_erasures, schedule_erasure
+from statehouse_integrations.mcp_server.index import Lookup, NameIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+    from statehouse import AsyncStatehouse, AsyncTransaction
 
 Result = TypeVar("Result")
 
@@ -81,10 +81,11 @@ class _Snapshot:
     observations, and the next change goes to all of them.
     """
 
-    def __init__(self, rows: Iterable[StateResult]) -> None:
+    def __init__(self, lookup: Lookup) -> None:
+        self._new_key = lookup.new_key
         self.records: dict[Identity, Record] = {}
         self.keys: dict[Identity, list[str]] = {}
-        for row in sorted(rows, key=lambda row: row.commit_ts, reverse=True):
+        for row in sorted(lookup.rows, key=lambda row: row.commit_ts, reverse=True):
             if identity := identity_of(row.value):
                 self.keys.setdefault(identity, []).append(row.key)
                 record: Any = row.value
@@ -99,7 +100,7 @@ class _Snapshot:
     def write(self, tx: AsyncTransaction, agent_id: str, record: Record) -> None:
         identity = identity_of(record)
         prefix = ENTITIES if len(identity) == 1 else RELATIONS
-        keys = self.keys.get(identity) or [prefix + token_hex(16)]
+        keys = self.keys.get(identity) or [self._new_key(prefix)]
         for key in keys:
             tx.write(agent_id, key, record)
         self.records[identity], self.keys[identity] = record, keys
@@ -124,8 +125,12 @@ class Graph:
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
         self._scans = (Scan(agent_id, ENTITIES), Scan(agent_id, RELATIONS))
+        prefixes = (ENTITIES, RELATIONS)
+        self._index = NameIndex(
+            self._client, agent_id, lambda version: identity_of(version.value), prefixes, prefixes
+        )
         self._lock = asyncio.Lock()
-        """Any two changes conflict, so those of one server take turns."""
+        """Changes share the index and may conflict, so those of one server take turns."""
 
     def tools(self) -> list[Callable[..., Any]]:
         """All of them."""
@@ -143,7 +148,8 @@ class Graph:
 
     async def create_entities(self, entities: list[Entity]) -> dict[str, Any]:
         """Creates entities. Those whose name exists stay as they are."""
-        return {"entities": await self._transact(partial(self._add_new, records=entities))}
+        create = partial(self._add_new, records=entities)
+        return {"entities": await self._transact(create, _one_of(map(identity_of, entities)))}
 
     async def create_relations(self, relations: list[Relation]) -> dict[str, Any]:
         """Creates relations between existing entities, in active voice. Skips those that exist."""
@@ -154,7 +160,9 @@ class Graph:
                 graph.entity(relation["to"])
             return self._add_new(tx, graph, relations)
 
-        return {"relations": await self._transact(create)}
+        ends = [(name,) for relation in relations for name in (relation["from"], relation["to"])]
+        needed = _one_of([*ends, *map(identity_of, relations)])
+        return {"relations": await self._transact(create, needed)}
 
     async def add_observations(self, observations: list[Additions]) -> dict[str, Any]:
         """Adds observations to existing entities. Skips those that an entity has."""
@@ -169,7 +177,8 @@ class Graph:
                 graph.write(tx, self._agent_id, graph.entity(name))
             return results
 
-        return {"results": await self._transact(add)}
+        needed = _one_of((addition["entityName"],) for addition in observations)
+        return {"results": await self._transact(add, needed)}
 
     async def delete_entities(self, entityNames: list[str]) -> dict[str, Any]:
         """Deletes entities and all their relations. The result says whether history keeps them."""
@@ -203,20 +212,20 @@ class Graph:
                 schedule_erasure(tx, self._agent_id, keys=sorted(keys))
             return count
 
-        count = await self._transact(delete)
+        count = await self._transact(delete, _one_of(unwanted))
         await self._finish_erasures()
         requested = sum(len(deletion["observations"]) for deletion in deletions)
         return self._deleted(count, requested, "observations")
 
     async def delete_relations(self, relations: list[Relation]) -> dict[str, Any]:
         """Deletes relations. The result says whether history keeps them."""
-        deleted = await self._delete(set(map(identity_of, relations)).__contains__)
+        deleted = await self._delete(_one_of(map(identity_of, relations)))
         return self._deleted(len(deleted), len(relations), "relations")
 
     async def read_graph(self) -> dict[str, Any]:
         """Reads the whole graph."""
         entities, relations = await self._client.read(*self._scans)
-        records = sorted(_Snapshot([*entities, *relations]).records.items())
+        records = sorted(_Snapshot(Lookup([*entities, *relations], 0)).records.items())
         return {
             "entities": [record for identity, record in records if len(identity) == 1],
             "relations": [record for identity, record in records if len(identity) > 1],
@@ -250,7 +259,8 @@ class Graph:
         ]
         total = Imported()
         for batch in batches(numbered, lambda item: len(json.dumps(item[1]))):
-            imported = await self._transact(partial(self._import, batch=batch))
+            needed = _one_of(identity_of(record) for _, record in batch)
+            imported = await self._transact(partial(self._import, batch=batch), needed)
             total.entities += imported.entities
             total.relations += imported.relations
             total.observations += imported.observations
@@ -283,10 +293,15 @@ class Graph:
             ]
         return imported
 
-    async def _transact(self, change: Callable[[AsyncTransaction, _Snapshot], Result]) -> Result:
+    async def _transact(
+        self,
+        change: Callable[[AsyncTransaction, _Snapshot], Result],
+        matches: Callable[[Identity], bool],
+    ) -> Result:
+        """Commits a change that needs only the entities and relations that match."""
+
         async def read_and_change(tx: AsyncTransaction) -> Result:
-            entities, relations = await tx.read(*self._scans)
-            return change(tx, _Snapshot([*entities, *relations]))
+            return change(tx, _Snapshot(await self._index.read(tx, matches)))
 
         async with self._lock:
             return await self._client.transact(read_and_change, actor="mcp")
@@ -319,7 +334,7 @@ class Graph:
         deleted: set[Identity] = set()
         has_more = True
         while has_more:
-            identities, has_more = await self._transact(delete_batch)
+            identities, has_more = await self._transact(delete_batch, matches)
             deleted |= identities
             past_keys.clear()
         await self._finish_erasures()
@@ -364,6 +379,10 @@ def identity_of(value: Any) -> Identity:
         case {"from": str(source), "relationType": str(kind), "to": str(target)}:
             return source, kind, target
     return ()
+
+
+def _one_of(identities: Iterable[Identity]) -> Callable[[Identity], bool]:
+    return set(identities).__contains__
 
 
 def _add_observations(entity: Record, texts: Iterable[str]) -> list[str]:

@@ -1,8 +1,8 @@
 """Keeps facts under keys, with their history: the tools remember, recall, forget, history, undo.
 
 The model chooses the key of a fact and writes the reasons, so both are content, and key names and
-commit metadata cannot be erased. A fact is therefore stored as `fact/<random id>` with the value
-``{"key": ..., "value": ..., "reason": ...}``, and finding one by its key takes a scan. The reason
+commit metadata cannot be erased. A fact is therefore stored as `fact/<opaque id>` with the value
+``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. The reason
 for a delete is a version without "value", which the deleting commit writes just before the delete.
 
 Any other key of the agent, as earlier releases and the SDK write them, is a fact named by that key.
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from statehouse import ConflictError, InvalidRequestError, NotFoundError
 from statehouse_integrations.clients import arun, verifying
 from statehouse_integrations.deletion import PENDING, finish_erasures, schedule_erasure
+from statehouse_integrations.mcp_server.index import NameIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -49,8 +50,9 @@ class Memory:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
+        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACTS])
         self._lock = asyncio.Lock()
-        """Any two changes conflict, so those of one server take turns."""
+        """Changes share the index and may conflict, so those of one server take turns."""
 
     def tools(self) -> list[Callable[..., Any]]:
         """All of them."""
@@ -70,9 +72,7 @@ class Memory:
             key += token_hex(8)
 
         async def write(tx: AsyncTransaction) -> AsyncTransaction:
-            holders = await self._holders(tx, key)
-            reused = [holder for holder in holders if _GENERATED.fullmatch(holder)]
-            target = reused[0] if reused else _FACTS + token_hex(16)
+            holders, target = await self._holders(tx, key)
             fact = {"key": key, "value": value, "reason": reason}
             tx.write(self._agent_id, target, fact, ttl=ttl_s)
             for holder in holders:
@@ -119,11 +119,10 @@ class Memory:
             past_holders = (await self._replay_fact(key, limit=0))[0]
 
         async def delete(tx: AsyncTransaction) -> AsyncTransaction:
-            holders = await self._holders(tx, key)
+            holders, target = await self._holders(tx, key)
             if not holders and not past_holders:
                 raise NotFoundError(f"there is no fact {key!r} to delete; recall finds the keys")
             if reason and not erase:
-                target = holders[0] if _GENERATED.fullmatch(holders[0]) else _FACTS + token_hex(16)
                 tx.write(self._agent_id, target, {"key": key, "reason": reason})
                 holders = list(dict.fromkeys([target, *holders]))
             for holder in holders:
@@ -179,17 +178,18 @@ class Memory:
             f"nothing was undone: {names} changed since {change}; undo the later change first"
         )
 
-    async def _holders(self, tx: AsyncTransaction, key: str) -> list[str]:
-        """The keys of the agent that hold a fact now."""
-        rows = await tx.scan_prefix(self._agent_id, "")
-        return [row.key for row in rows if _fact(row).get("key") == key]
+    async def _holders(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
+        """The keys of the agent that hold a fact now, and the key for its next version."""
+        lookup = await self._index.read(tx, lambda name: name == key)
+        holders = [row.key for row in lookup.rows if _fact_key(row) == key]
+        return holders, next(filter(_GENERATED.fullmatch, holders), lookup.new_key(_FACTS))
 
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
         """The keys that ever held a fact, and its last `limit` changes, the oldest first."""
         holders: set[str] = set()
         changes: deque[dict[str, Any]] = deque(maxlen=limit)
         async for event in self._client.replay(self._agent_id):
-            holders.update(item.key for item in event.operations if _fact(item).get("key") == key)
+            holders.update(item.key for item in event.operations if _fact_key(item) == key)
             operations = [item for item in event.operations if item.key in holders]
             if operations:
                 written = [fact["value"] for fact in map(_fact, operations) if "value" in fact]
@@ -205,7 +205,7 @@ class Memory:
         """The facts that a change deleted and that a later one stored under another id."""
         operations = await self._operations(change)
         keys = {operation.key for operation in operations}
-        deleted = {_fact(item.before).get("key") for item in operations if item.before}
+        deleted = {_fact_key(item.before) for item in operations if item.before}
         rows = await self._client.scan_prefix(self._agent_id, "")
         stored = {fact["key"] for row in rows if row.key not in keys and (fact := _fact(row))}
         return stored & deleted
@@ -222,6 +222,10 @@ def _fact(version: StateResult | Operation) -> dict[str, Any]:
         case {"key": str()} as fact if version.key.startswith(_FACTS):
             return dict(fact)
     return {}
+
+
+def _fact_key(version: StateResult | Operation) -> str | None:
+    return _fact(version).get("key")
 
 
 def _name(operation: Operation) -> str:
