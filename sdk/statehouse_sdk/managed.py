@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from statehouse_sdk.errors import ManagedKeyError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
 
 Operation = Literal["merge", "restore", "partial restore", "revert", "load", "edit"]
 """A partial restore has a prefix. A load fills an empty agent. An edit changes a single key."""
@@ -45,6 +46,9 @@ class ManagedKeys:
     erased_with_owner: str = ""
 
 
+PENDING_WRITES: Final = "langgraph/write/"
+CHECKPOINTS: Final = "langgraph/checkpoint/"
+
 _WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"restore", "load"})
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 
@@ -57,7 +61,7 @@ MANAGED_KEYS: Final = (
             "to go back or to copy, fork the thread at that point or invoke the graph with an"
             " earlier checkpoint_id; to change its state, use graph.update_state()"
         ),
-        erased_with_owner="langgraph/write/",
+        erased_with_owner=PENDING_WRITES,
     ),
     # A conversation is valid at every commit, but not as a mix of two.
     ManagedKeys(
@@ -155,6 +159,28 @@ def check_erasable(agent_id: str, key_or_prefix: str) -> None:
                 f"{key_or_prefix!r} of agent {agent_id!r} is part of {layout.owner}, which would"
                 " read a different state without it; nothing was erased. Instead: erase the whole"
                 " agent, or delete through the integration with erase_on_delete=True"
+            )
+
+
+def check_erasable_before(
+    agent_id: str, before: int, writes: Iterable[Any], checkpoints: Iterable[Any]
+) -> None:
+    """Checks that erasing what is older than `before` leaves no checkpoint without its writes.
+
+    LangGraph commits in the background, so a pending write may be older than its checkpoint.
+
+    Raises:
+        ManagedKeyError: The point lies between a pending write and its checkpoint.
+    """
+    kept = {row.key.removeprefix(CHECKPOINTS) for row in checkpoints if row.commit_ts >= before}
+    for write in writes:
+        checkpoint = "/".join(write.key.removeprefix(PENDING_WRITES).split("/")[:2])
+        if write.commit_ts < before and checkpoint in kept:
+            raise ManagedKeyError(
+                f"before={before} lies inside a run of the LangGraph thread {agent_id!r}: a"
+                f" checkpoint would lose the pending write of commit {write.commit_ts}; nothing was"
+                " erased. Instead: choose a point between two runs, or prune the thread with"
+                " erase_on_delete=True"
             )
 
 

@@ -64,3 +64,16 @@ def test_pending_writes_are_only_erased_with_their_thread(client, agent_id):
     assert client.get(agent_id, key) == b"value"
     client.erase(agent_id, prefix="langgraph/", wait_s=0)
     assert client.list_keys(agent_id) == []
+
+
+@pytest.mark.parametrize("target", [{"everything": True}, {"prefix": "langgraph/"}])
+def test_an_erasure_by_age_does_not_separate_a_checkpoint_from_its_writes(client, agent_id, target):
+    key = "langgraph/write//1/task/+00000001"
+    client.put(agent_id, key, b"value")
+    checkpoint = client.put(agent_id, KEY, {})
+    later = client.put(agent_id, "langgraph/checkpoint//2", {})
+    with pytest.raises(ManagedKeyError, match="inside a run"):
+        client.erase(agent_id, **target, before=checkpoint, wait_s=0)
+    assert client.get(agent_id, key) == b"value"
+    client.erase(agent_id, **target, before=later, wait_s=0)
+    assert client.list_keys(agent_id) == ["langgraph/checkpoint//2"]

@@ -3,15 +3,22 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
+from statehouse_proto.v2.state_pb2 import ScanRequest
 
-from statehouse_sdk.calls import erasure, marks
+from statehouse_sdk.calls import erasure, marks, reads
 from statehouse_sdk.client._sync.time_travel import TimeTravel
-from statehouse_sdk.errors import InvalidRequestError, NotFoundError
-from statehouse_sdk.managed import check_erasable
+from statehouse_sdk.errors import InvalidRequestError, NotFoundError, NotPermittedError
+from statehouse_sdk.managed import (
+    CHECKPOINTS,
+    PENDING_WRITES,
+    check_erasable,
+    check_erasable_before,
+)
 from statehouse_sdk.models.events import ErasureMark, RuleMark
 from statehouse_sdk.wire import requests
 from statehouse_sdk.wire.requests import (
@@ -28,6 +35,7 @@ if TYPE_CHECKING:
     from statehouse_sdk.models.cluster import Erased
     from statehouse_sdk.models.events import MetadataFields
     from statehouse_sdk.models.history import RetentionPreview, RetentionRule
+    from statehouse_sdk.models.state import StateResult
 
 _KEEP_FOR_US_MAX: Final = 10**18
 
@@ -165,6 +173,8 @@ class Retention(TimeTravel):
             checked_number(before, "before"),
         )
         check_erasable(checked_name(agent_id, "agent_id"), what.key or what.prefix)
+        if before and not key and PENDING_WRITES.startswith(prefix):
+            self._check_pending_writes(agent_id, before, namespace)
         request = erasure.ErasureRequest(
             self._namespace(namespace),
             agent_id,
@@ -177,6 +187,18 @@ class Retention(TimeTravel):
         if dry_run:
             return self._session.run(erasure.dry_run, request)
         return self._session.run(erasure.erase, request, checked_wait_s(wait_s), on_progress)
+
+    def _check_pending_writes(self, agent_id: str, before: int, namespace: str | None) -> None:
+        def scan(prefix: str) -> list[StateResult]:
+            page = requests.page(prefix, None, "", False)
+            fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "page": page}
+            request = self._request(ScanRequest, namespace, preview_bytes=0, **fields)
+            return (self._session.run(reads.scan, request))[0]
+
+        # The permission to erase does not include reading, and must be enough to erase.
+        with suppress(NotPermittedError):
+            if writes := scan(PENDING_WRITES):
+                check_erasable_before(agent_id, before, writes, scan(CHECKPOINTS))
 
     def _set_rule(self, rule: RuleMark, namespace: str | None, metadata: Mapping[str, Any]) -> int:
         tx = self._transaction(namespace, metadata)
