@@ -63,11 +63,16 @@ def open_sqlite(file: Path) -> Iterator[Database]:
     """Opens a SQLite file."""
     file = file.resolve()
     address = f"{file.as_uri()}?mode=ro"
-    # Reading in WAL mode creates files in the directory. Without a log there is no writer.
-    has_log = any(file.with_name(file.name + end).exists() for end in ("-wal", "-journal"))
-    if not has_log and not os.access(file.parent, os.W_OK):
-        address += "&immutable=1"
+    # Reading in WAL mode creates a -shm file in the directory. Without one there is no writer, so
+    # locks are not needed, and in exclusive mode SQLite keeps the index of the log in memory.
+    is_in_use = any(file.with_name(file.name + end).exists() for end in ("-shm", "-journal"))
+    is_unlocked = not is_in_use and not os.access(file.parent, os.W_OK)
+    if is_unlocked:
+        has_log = file.with_name(f"{file.name}-wal").exists()
+        address += "&vfs=unix-none" if has_log else "&immutable=1"
     with closing(sqlite3.connect(address, uri=True)) as connection:
+        if is_unlocked:
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("BEGIN")
         yield _described(connection, _SQLITE_COLUMNS)
 
