@@ -14,7 +14,7 @@ from statehouse.core.model import Refused
 from statehouse.node.new_cluster import RecoveryRefused, append, commit_mark
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Sequence
     from pathlib import Path
 
     from statehouse.storage.state_store import StateStore
@@ -61,12 +61,28 @@ def _checked(erasure: PastErasure) -> PastErasure:
     return erasure
 
 
-def erase_again(store: StateStore, erasures: Iterable[PastErasure]) -> None:
+def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
     """Repeats the erasures that the restored history does not know.
 
     Agents that began later are in no backup, so there is nothing to erase of them.
+
+    Raises:
+        RecoveryRefused: An erasure is not in the restored history although its commit_ts is.
     """
     last = store.origin.commit_ts
+    with store.view() as view:
+        for erasure in erasures:
+            commit = erasure.namespace, erasure.agent, erasure.commit_ts
+            if erasure.commit_ts <= last and not (
+                erasure.commit_ts > 0 and view.has_erasure(*commit)
+            ):
+                raise _refused(
+                    erasure,
+                    f"in the backup that commit is not an erasure of {erasure.agent!r}, so it "
+                    "comes from a history that an earlier restore replaced. Nothing was restored. "
+                    "Remove the entry if it was repeated at that restore. Otherwise set its "
+                    f"commit_ts to {last + 1}, which erases all matching values in the backup",
+                )
     missing = (one for one in erasures if one.commit_ts > last)
     for erasure in sorted(missing, key=lambda one: one.commit_ts):
         before = erasure.before if erasure.before <= last else 0

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from statehouse.core import lives
 from statehouse.core.apply.forgetting.trimmed import decode_fold, fold_at, is_fold, sweep_of
 from statehouse.core.codec import HASH_BYTES
+from statehouse.core.erasures import erasures_of
 from statehouse.core.keys import Table, agent_key, last_name, namespace_key, number_of, u64
 from statehouse.core.levels import MASKED_ERASURE_LEVEL
 from statehouse.core.model import Event, EventBody, Kind, Metadata
@@ -282,6 +283,11 @@ class StateView(MarkReads, ProofReads):
     def event(self, commit_ts: int) -> Event | None:
         """Returns an event without its values, or None; also what stands for a trimmed one."""
         return self._events.without_values(commit_ts) if 1 <= commit_ts <= self.commit_ts else None
+
+    def has_erasure(self, namespace: str, agent_id: str, commit_ts: int) -> bool:
+        """Returns whether the commit is an erasure of the agent, even if its event was trimmed."""
+        agent = agent_key(namespace, agent_id)
+        return any(erasures_of(self._rows, agent, commit_ts - 1, commit_ts))
 
     def events(
         self,

@@ -8,7 +8,6 @@ names of keys that it may not read.
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
@@ -20,15 +19,13 @@ from statehouse.core.model import Kind, Record
 from statehouse.storage.table_rows import YieldPoint
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Generator, Iterable, Iterator, Sequence
 
     from statehouse.core.model import Event, EventOperationRow
     from statehouse.storage.agents.lineage import Level
     from statehouse.storage.table_rows import Rows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_KEYS_MAX: Final = 256
-"""An erasure of a prefix with more keys is assumed to affect the fork."""
 
 
 def later_erasures(rows: Rows, levels: Sequence[Level], first: int, last: int) -> dict[int, int]:
@@ -71,7 +68,9 @@ def with_erasures(
         ancestors = () if index is None else levels[index:]
         if erasure is not None and not ancestors:
             yield event
-        elif erasure is not None and any(_covers_any(rows, erasure, level) for level in ancestors):
+        elif erasure is not None and (
+            yield from _covers_any(rows, erasure, ancestors, yield_point)
+        ):
             yield structs.replace(event, erases_through=ancestors[0].through)
         elif yield_point.due():
             yield None
@@ -125,14 +124,18 @@ def _within(erasure: marks.Erasure, prefix: str) -> marks.Erasure | None:
     return None
 
 
-def _covers_any(rows: Rows, erasure: marks.Erasure, level: Level) -> bool:
-    """Whether an erasure may cover a version of this level."""
-    last = min(level.through, erasure.before - 1) if erasure.before else level.through
-    inside = level.agent + erasure.stored_prefix
-    start = inside if erasure.stored_prefix else inside + b"\x01"
-    keys = [key for key, _ in islice(rows.forward(Table.LATEST, start, inside), _KEYS_MAX)]
-    for key in keys:
-        found = rows.first(Table.RECORDS, record_key(key, last))
-        if found and found[0].startswith(key) and record_place(found[0])[0] > level.since:
-            return True
-    return len(keys) == _KEYS_MAX
+def _covers_any(
+    rows: Rows, erasure: marks.Erasure, levels: Sequence[Level], yield_point: YieldPoint
+) -> Generator[None, None, bool]:
+    """Returns whether an erasure covers a version of these levels; yields during a long scan."""
+    for level in levels:
+        last = min(level.through, erasure.before - 1) if erasure.before else level.through
+        inside = level.agent + erasure.stored_prefix
+        start = inside if erasure.stored_prefix else inside + b"\x01"
+        for key, _ in rows.forward(Table.LATEST, start, inside):
+            found = rows.first(Table.RECORDS, record_key(key, last))
+            if found and found[0].startswith(key) and record_place(found[0])[0] > level.since:
+                return True
+            if yield_point.due():
+                yield None
+    return False

@@ -188,7 +188,6 @@ def test_what_was_erased_since_is_erased_again(backup, tmp_path):
   "reason": "request 4711", "commit_ts": 5, "cleared": ["n1"], "waiting": []
 }
 {"namespace": "default", "agent": "later", "prefix": "k", "commit_ts": 7}
-{"namespace": "default", "agent": "a", "prefix": "k", "commit_ts": 3}
 """)
     erasures = read_list(listed)
     head = restore(backup, tmp_path / "new", **PLACE, erasures=erasures).head
@@ -273,6 +272,17 @@ def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path
             assert all(view.get("default", "f", key, 3).erased for key in ("k", "own"))
     finally:
         files.close()
+
+
+def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_rejected(tmp_path):
+    store = make_store(tmp_path, write("k"), mark(marks.Erasure("k")), write("k", agent="b"))
+    backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
+    store.close()
+    known, diverged = (PastErasure("default", agent, 2, "k") for agent in ("a", "b"))
+    with pytest.raises(RecoveryRefused, match="not an erasure of 'b'"):
+        restore(backup, tmp_path / "new", **PLACE, erasures=[known, diverged])
+    assert not (tmp_path / "new").exists()
+    assert restore(backup, tmp_path / "new", **PLACE, erasures=[known]).head.commit_ts == 3
 
 
 def test_an_erasure_that_nobody_could_have_made_is_refused(backup, tmp_path):

@@ -116,6 +116,16 @@ def test_a_fork_is_not_told_of_erasures_of_keys_that_it_never_inherited():
     assert (event.commit_ts, event.erases_through, len(event.rows)) == (6, 1, 1)
 
 
+def test_fork_replay_omits_a_large_erasure_of_keys_that_it_did_not_inherit():
+    history = History()
+    history.commit(write("k"))
+    history.fork("a", "f")
+    history.commit(*(write(f"private/{number}") for number in range(300)))
+    history.commit(mark(Erasure(prefix="private/")))
+    with history.store.view() as view:
+        assert [event.commit_ts for event in view.events("default", "f") if event] == [1, 2]
+
+
 def test_a_preview_says_when_it_has_not_looked_at_all_forks(monkeypatch):
     monkeypatch.setattr(erasure_preview, "RELATED_MAX", 1)
     with erased_between_two_forks().store.view() as view:
