@@ -21,6 +21,7 @@ from statehouse_server.core.apply.retention.watermarks import (
     sweep_of,
 )
 from statehouse_server.core.codec import HASH_BYTES
+from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL
 from statehouse_server.core.keys import Table, agent_key, last_name, namespace_key, number_of, u64
 from statehouse_server.core.model import Event, EventBody, Kind, Metadata
@@ -287,6 +288,11 @@ class StateView(MarkReads, ProofReads):
     def event(self, commit_ts: int) -> Event | None:
         """Returns an event without its values, or None; also what stands for a trimmed one."""
         return self._events.without_values(commit_ts) if 1 <= commit_ts <= self.commit_ts else None
+
+    def has_erasure(self, namespace: str, agent_id: str, commit_ts: int) -> bool:
+        """Returns whether the commit is an erasure of the agent, even if its event was trimmed."""
+        agent = agent_key(namespace, agent_id)
+        return any(erasures_of(self._rows, agent, commit_ts - 1, commit_ts))
 
     def events(
         self,
