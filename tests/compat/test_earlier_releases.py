@@ -62,7 +62,7 @@ def test_the_page_for_operators_leads_to_this_release(tmp_path):
         packed.extractall(tmp_path, filter="data")
     machine = Machines(tmp_path, size=1)
     address = machine.nodes[0].client_address
-    machine.written |= {
+    machine.replacements |= {
         "/opt/statehouse/bin/pip install": "true",
         "<checkout or wheel>": "",
         "/var/lib/statehouse/": "",

@@ -1,7 +1,7 @@
-"""A cluster of fake nodes that fail on demand: real gRPC servers over one toy state.
+"""A fake cluster for fault injection: real gRPC servers that share one in-memory state.
 
-A test says what the next calls of a method on a node do (`node.will("Commit", LoseAnswer())`);
-after that the node behaves. Leadership is what the test says it is. No consensus, no disk.
+A test scripts the next calls of a method on a node, as in `node.will("Commit", LoseAnswer())`;
+later calls behave normally. The test chooses the leader. There is no consensus and no disk.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.helpers.waiting import eventually
 
 @dataclass(frozen=True)
 class Refuse:
-    """Answers with this reason, and does nothing."""
+    """Reject the call with this reason, without executing it."""
 
     reason: int
     message: str = "on demand"
@@ -35,28 +35,28 @@ class Refuse:
 
 @dataclass(frozen=True)
 class Break:
-    """Fails with a bare gRPC code, before doing anything."""
+    """Fail with a bare gRPC status code, without executing the call."""
 
     code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
 
 
 @dataclass(frozen=True)
 class LoseAnswer:
-    """Does what is asked, then fails with a bare gRPC code."""
+    """Execute the call, then fail with a bare gRPC status code."""
 
     code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
 
 
 @dataclass(frozen=True)
 class Stall:
-    """Keeps silent until the caller leaves; `after`: does what is asked first."""
+    """Never respond. With `after`, execute the call first."""
 
     after: bool = False
 
 
 @dataclass(frozen=True)
 class BreakAfter:
-    """A stream that breaks off after so many messages."""
+    """Break a stream after this many messages."""
 
     messages: int
 
@@ -71,7 +71,7 @@ CODES = {
 
 
 class FakeNode:
-    """One node; its port is kept over `stop` and `start`."""
+    """A fake node, which keeps its port across `stop` and `start`."""
 
     def __init__(self, owner, name):
         self.owner = owner
@@ -86,7 +86,7 @@ class FakeNode:
         self._port = 0
         self._stopping = threading.Event()
         self._server = None
-        self._place = None
+        self._placeholder = None
         self.start()
 
     @property
@@ -94,8 +94,8 @@ class FakeNode:
         return f"127.0.0.1:{self._port}"
 
     def start(self):
-        if self._place is not None:
-            self._place.close()
+        if self._placeholder is not None:
+            self._placeholder.close()
         self._stopping = threading.Event()
         server = grpc.server(
             futures.ThreadPoolExecutor(max_workers=32), options=(("grpc.so_reuseport", 0),)
@@ -108,56 +108,55 @@ class FakeNode:
     def stop(self):
         self._stopping.set()
         with self.owner.state.lock:
-            self.owner.state.grown.notify_all()
+            self.owner.state.committed.notify_all()
         self._server.stop(None).wait()
-        self._place = eventually(self._kept_place, what=f"{self.address} let go")
-        weakref.finalize(self, self._place.close)
+        self._placeholder = eventually(self._reserve_port, what=f"{self.address} to be released")
+        weakref.finalize(self, self._placeholder.close)
 
-    def _kept_place(self):
-        """A socket that has the port and does not listen: who calls is refused, and who looks for a
-        free port is given another."""
-        place = socket.socket()
-        place.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    def _reserve_port(self):
+        """Bind the port without listening, so connections are refused and it is not reused."""
+        placeholder = socket.socket()
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            place.bind(("127.0.0.1", self._port))
+            placeholder.bind(("127.0.0.1", self._port))
         except OSError:
-            place.close()
+            placeholder.close()
             return None
-        return place
+        return placeholder
 
     def will(self, method, *steps):
-        """What the next calls of that method do, one step a call; None: as usual."""
+        """Script the next calls of a method, one step per call; None means normal behavior."""
         self._scripts[method].extend(steps)
 
     def count(self, method):
         return sum(called == method for called in self.calls)
 
-    def answer_unary(self, method, request, context):
+    def handle_unary(self, method, request, context):
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         try:
             self._before(step, context)
-            answer = getattr(self, f"_{method}")(request)
-        except Refusal as refusal:
-            _refuse(context, refusal.details)
+            response = getattr(self, f"_{method}")(request)
+        except Refusal as error:
+            _abort(context, error.details)
         if isinstance(step, LoseAnswer):
-            context.abort(step.code, "the answer was lost")
+            context.abort(step.code, "the response was lost")
         if isinstance(step, Stall):
             self._stall(context)
-        return answer
+        return response
 
-    def answer_exchange(self, requests, context):
-        """Each call by itself, in order; what breaks one breaks the stream, silence is its own."""
+    def handle_exchange(self, requests, context):
+        """Handle calls in order. A transport failure ends the stream; a stall skips one reply."""
         if not self.exchanges:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such method")
         for request in requests:
             self.messages.append(len(request.calls))
             for call in request.calls:
-                reply = self._answer_call(call, context)
+                reply = self._handle_call(call, context)
                 if reply is not None:
                     yield state.ExchangeResponse(replies=[reply])
 
-    def _answer_call(self, call, context):
+    def _handle_call(self, call, context):
         kind = call.WhichOneof("call")
         method = CALLS[kind]
         self.calls.append(method)
@@ -166,17 +165,17 @@ class FakeNode:
             return None
         try:
             self._before(step, context)
-            answer = getattr(self, f"_{method}")(getattr(call, kind))
-        except Refusal as refusal:
-            code, _ = _code_of(refusal.details).value
-            return state.Reply(id=call.id, error=refusal.details, code=code)
+            response = getattr(self, f"_{method}")(getattr(call, kind))
+        except Refusal as error:
+            code, _ = _code_of(error.details).value
+            return state.Reply(id=call.id, error=error.details, code=code)
         if isinstance(step, LoseAnswer):
-            context.abort(step.code, "the answer was lost")
+            context.abort(step.code, "the response was lost")
         if isinstance(step, Stall):
             return None
-        return state.Reply(id=call.id, **{kind: answer})
+        return state.Reply(id=call.id, **{kind: response})
 
-    def answer_stream(self, method, request, context):
+    def handle_stream(self, method, request, context):
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         try:
@@ -185,8 +184,8 @@ class FakeNode:
                 if isinstance(step, BreakAfter) and sent == step.messages:
                     context.abort(grpc.StatusCode.UNAVAILABLE, "broke off")
                 yield message
-        except Refusal as refusal:
-            _refuse(context, refusal.details)
+        except Refusal as error:
+            _abort(context, error.details)
 
     def _before(self, step, context):
         if isinstance(step, Refuse):
@@ -229,8 +228,8 @@ class FakeNode:
         record = toy.record(request.namespace, request.agent_id, request.key, at)
         if request.version:
             history = toy.records.get((request.namespace, request.agent_id, request.key), [])
-            found = [record for record in history if record.version == request.version]
-            record = found[0] if found else state.Record(key=request.key)
+            matches = [record for record in history if record.version == request.version]
+            record = matches[0] if matches else state.Record(key=request.key)
         return state.GetResponse(record=record, served_at=at)
 
     def _GetMany(self, request):
@@ -298,12 +297,12 @@ class FakeNode:
 
     def _ListAgents(self, request, context):
         self._check_leader(request.consistency)
-        agents = sorted({place[1] for place in self.owner.state.records})
+        agents = sorted({location[1] for location in self.owner.state.records})
         yield state.ListAgentsResponse(agents=[state.Agent(agent_id=agent) for agent in agents])
 
     def _ListNamespaces(self, request, context):
         self._check_leader(request.consistency)
-        namespaces = sorted({place[0] for place in self.owner.state.records})
+        namespaces = sorted({location[0] for location in self.owner.state.records})
         yield state.ListNamespacesResponse(namespaces=namespaces)
 
     def _Replay(self, request, context):
@@ -324,9 +323,9 @@ class FakeNode:
         toy = self.owner.state
         while context.is_active() and not self._stopping.is_set():
             self._check_leader(request.consistency)
-            with toy.grown:
+            with toy.committed:
                 if toy.commit_ts < start:
-                    toy.grown.wait(0.05)
+                    toy.committed.wait(0.05)
                 end = toy.commit_ts
             for event in toy.events_in(request.namespace, request.agent_id, start, end):
                 yield state.ReplayResponse(events=[event], served_at=event.commit_ts)
@@ -334,7 +333,7 @@ class FakeNode:
 
 
 class FakeCluster:
-    """Some nodes, one of them the leader, all over one state."""
+    """Fake nodes with one leader and one shared state."""
 
     def __init__(self, count=3):
         self.state = ToyState()
@@ -343,7 +342,7 @@ class FakeCluster:
         self.cluster_id = "first"
         self.removed = []
         self.lost = []
-        """Addresses of members that no node reaches."""
+        """Addresses of unreachable members."""
         self.get_many_keys_max = 1024
         self.nodes = [FakeNode(self, f"n{number}") for number in range(1, count + 1)]
         self.leader = self.nodes[0]
@@ -353,7 +352,7 @@ class FakeCluster:
         return ",".join(node.address for node in self.nodes)
 
     def elect(self, node):
-        """Makes this node the leader of a new term; None: nobody."""
+        """Make the node the leader of a new term, or leave the cluster leaderless if None."""
         self.leader = node
         self.term += 1
 
@@ -377,17 +376,17 @@ class _Handlers(grpc.GenericRpcHandler):
             return None
         if method.client_streaming:
             return grpc.stream_stream_rpc_method_handler(
-                self._node.answer_exchange,
+                self._node.handle_exchange,
                 request_deserializer=method.request.FromString,
                 response_serializer=method.response.SerializeToString,
             )
-        make, answer = (
-            (grpc.unary_stream_rpc_method_handler, self._node.answer_stream)
+        make_handler, handle = (
+            (grpc.unary_stream_rpc_method_handler, self._node.handle_stream)
             if method.server_streaming
-            else (grpc.unary_unary_rpc_method_handler, self._node.answer_unary)
+            else (grpc.unary_unary_rpc_method_handler, self._node.handle_unary)
         )
-        return make(
-            lambda request, context: answer(method.name, request, context),
+        return make_handler(
+            lambda request, context: handle(method.name, request, context),
             request_deserializer=method.request.FromString,
             response_serializer=method.response.SerializeToString,
         )
@@ -397,6 +396,6 @@ def _code_of(details):
     return CODES.get(details.reason, grpc.StatusCode.UNAVAILABLE)
 
 
-def _refuse(context, details):
+def _abort(context, details):
     context.set_trailing_metadata((("statehouse-error-bin", details.SerializeToString()),))
     context.abort(_code_of(details), details.message)

@@ -1,8 +1,8 @@
-"""A session whose calls are answered from a script: plans can be tried step by step, with no wire.
+"""A session with scripted responses, for testing SDK calls without a network.
 
-A script gives, for each method, what its next calls answer: a message, a list of messages for a
-stream, or a failure; a failure at the end of a list breaks the stream off there. What was asked is
-kept. Pauses take no time.
+For each method, the script lists the results of its next calls: a message, a list of messages for a
+stream, or a failure. A failure at the end of a list breaks the stream there. Requests are recorded,
+and sleeps take no time.
 """
 
 from __future__ import annotations
@@ -21,37 +21,37 @@ ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2")
 
 
 def lost(certainty=Certainty.NONE):
-    """A connection that broke."""
+    """Return a broken-connection failure."""
     return FailedAttempt(errors.UnavailableError("lost"), True, certainty, broken=True)
 
 
 def refused(error):
-    """What a node refuses, and will refuse again."""
+    """Return a non-retryable rejection."""
     return FailedAttempt(error, False, Certainty.OPERATION)
 
 
 class ScriptedSession(Session):
-    """A session over a transport that answers by the script."""
+    """A session whose transport responds from the script."""
 
     def __init__(self, **script):
         super().__init__(ClientConfig(endpoints=ENDPOINTS, timeout_s=5.0), _Transport(self))
         self.asked = defaultdict(list)
         self.pauses = 0
-        self._script = {name: deque(answers) for name, answers in script.items()}
+        self._script = {name: deque(responses) for name, responses in script.items()}
         self._open_streams = 0
 
     def run(self, work):
-        """The coroutine's result."""
+        """Run the coroutine and return its result."""
         result = _finish(work)
         self._check_streams()
         return result
 
     def repeat(self, wait_s, call, *arguments):
-        """Makes the call at once; the scripts have no background."""
+        """Make the call once, immediately, instead of in the background."""
         self.run(call(self, *arguments))
 
     def told(self, batches, ends=()):
-        """All that an async generator yields, until its end or an error of the kind `ends`."""
+        """Collect an async generator's batches until it ends or raises one of `ends`."""
         items = []
         with suppress(StopAsyncIteration, *ends):
             while True:
@@ -65,17 +65,17 @@ class ScriptedSession(Session):
         assert self._open_streams == 0, "a stream was left open"
 
     def left(self):
-        """What the script still holds."""
-        return {name: len(answers) for name, answers in self._script.items() if answers}
+        """Return the number of unused responses per method."""
+        return {name: len(responses) for name, responses in self._script.items() if responses}
 
-    def _answer(self, method, request):
+    def _respond(self, method, request):
         if method.name == "Status" and "Status" not in self._script:
             return cluster.StatusResponse(role=cluster.ROLE_LEADER)
         self.asked[method.name].append(_copy(method.name, request))
-        answer = self._script[method.name].popleft()
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
+        response = self._script[method.name].popleft()
+        if isinstance(response, BaseException):
+            raise response
+        return response
 
 
 def _finish(work):
@@ -83,7 +83,7 @@ def _finish(work):
         work.send(None)
     except StopIteration as end:
         return end.value
-    raise AssertionError("the script has no answer that takes time")
+    raise AssertionError("scripted calls must not suspend")
 
 
 class _Transport:
@@ -93,10 +93,10 @@ class _Transport:
         self._session = session
 
     async def call(self, address, spec, request, timeout_s):
-        return self._session._answer(spec.method, request)
+        return self._session._respond(spec.method, request)
 
     async def stream(self, address, spec, request, timeout_s):
-        messages = self._session._answer(spec.method, request)
+        messages = self._session._respond(spec.method, request)
         self._session._open_streams += 1
         try:
             for message in messages:
@@ -113,10 +113,10 @@ class _Transport:
         self._session.pauses += 1
 
 
-def _copy(name, asked):
-    """The request of a call; a commit comes serialized."""
-    if isinstance(asked, bytes):
-        return METHODS[name].request.FromString(asked)
-    request = type(asked)()
-    request.CopyFrom(asked)
+def _copy(name, original):
+    """Copy a request; commits arrive serialized."""
+    if isinstance(original, bytes):
+        return METHODS[name].request.FromString(original)
+    request = type(original)()
+    request.CopyFrom(original)
     return request

@@ -1,7 +1,6 @@
-"""A toy of the replicated state: dictionaries and lists, shared by all nodes of a fake cluster.
+"""An in-memory stand-in for the replicated state, shared by the nodes of a fake cluster.
 
-It is the simplest thing that answers the native state service rightly. It counts how often each
-transaction was really executed, which is what tests of exactly-once ask.
+It counts how often each transaction was executed, for tests of exactly-once semantics.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from collections import Counter
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-FIRST_MOMENT_US = 1_700_000_000_000_000
+FIRST_COMMIT_US = 1_700_000_000_000_000
 
 
 class Refusal(Exception):
-    """A typed refusal, as a node sends it."""
+    """A typed error, as a node would send it."""
 
     def __init__(self, reason, message="", *, leader=None, limit=None, conflicts=()):
         super().__init__(message)
@@ -26,15 +25,15 @@ class Refusal(Exception):
 
 
 class ToyState:
-    """Commits, records and events, behind one lock."""
+    """Commits, records and events, guarded by one lock."""
 
     def __init__(self):
         self.lock = threading.RLock()
-        self.grown = threading.Condition(self.lock)
+        self.committed = threading.Condition(self.lock)
         self.events = []
         self.records = {}
         self.receipts = {}
-        self.forgotten = set()
+        self.expired_clients = set()
         self.executed = Counter()
         self.acknowledged = {}
 
@@ -60,38 +59,38 @@ class ToyState:
 
     def forget_client(self, client_id):
         with self.lock:
-            self.forgotten.add(client_id)
+            self.expired_clients.add(client_id)
 
     def record(self, namespace, agent_id, key, at=None):
-        """The last record at a commit_ts, tombstones included; an empty one when never written."""
+        """Return the latest record or tombstone at a commit_ts, or an empty record."""
         with self.lock:
             history = self.records.get((namespace, agent_id, key), [])
-            found = [record for record in history if at is None or record.commit_ts <= at]
-            return found[-1] if found else state.Record(key=key)
+            matches = [record for record in history if at is None or record.commit_ts <= at]
+            return matches[-1] if matches else state.Record(key=key)
 
     def live(self, namespace, agent_id, prefix="", at=None):
         with self.lock:
             keys = sorted(
                 key
-                for (its_namespace, agent, key) in self.records
-                if (its_namespace, agent) == (namespace, agent_id) and key.startswith(prefix)
+                for (record_namespace, agent, key) in self.records
+                if (record_namespace, agent) == (namespace, agent_id) and key.startswith(prefix)
             )
-            found = [self.record(namespace, agent_id, key, at) for key in keys]
-            return [record for record in found if record.exists]
+            matches = [self.record(namespace, agent_id, key, at) for key in keys]
+            return [record for record in matches if record.exists]
 
     def point(self, request):
-        """The commit_ts a read is for; refuses the future."""
+        """Return the commit_ts to read at; reject future points."""
         if not request.HasField("at"):
             return self.commit_ts
         if request.at.WhichOneof("point") == "time_us":
-            moments = [event.committed_at_us for event in self.events]
-            return sum(moment <= request.at.time_us for moment in moments)
+            timestamps = [event.committed_at_us for event in self.events]
+            return sum(timestamp <= request.at.time_us for timestamp in timestamps)
         if request.at.commit_ts > self.commit_ts:
             raise Refusal(common.REASON_FUTURE_POINT, "that lies in the future")
         return request.at.commit_ts
 
     def events_in(self, namespace, agent_id, start, end):
-        """Events of [start, end] with the operations of the scope only."""
+        """Yield the events in [start, end], restricted to the namespace and agent."""
         with self.lock:
             events = self.events[max(start - 1, 0) : end]
         for event in events:
@@ -107,7 +106,7 @@ class ToyState:
                 yield scoped
 
     def _check_op_id(self, op_id):
-        if op_id.client_id in self.forgotten:
+        if op_id.client_id in self.expired_clients:
             raise Refusal(common.REASON_OP_ID_EXPIRED, "this client is forgotten")
         floor = max(self.acknowledged.get(op_id.client_id, 0), op_id.acknowledged_through)
         self.acknowledged[op_id.client_id] = floor
@@ -116,7 +115,9 @@ class ToyState:
 
     def _execute(self, request):
         conflicts = [
-            conflict for wanted in request.preconditions if (conflict := self._conflict(wanted))
+            conflict
+            for precondition in request.preconditions
+            if (conflict := self._conflict(precondition))
         ]
         if conflicts:
             return Refusal(common.REASON_CONFLICT, "preconditions failed", conflicts=conflicts)
@@ -124,7 +125,7 @@ class ToyState:
         commit_ts = self.commit_ts + 1
         event = state.Event(
             commit_ts=commit_ts,
-            committed_at_us=FIRST_MOMENT_US + commit_ts * 1_000_000,
+            committed_at_us=FIRST_COMMIT_US + commit_ts * 1_000_000,
             txn_id=request.txn_id,
             metadata=request.metadata,
             hash=commit_ts.to_bytes(32, "big"),
@@ -132,7 +133,7 @@ class ToyState:
         for operation in request.operations:
             event.operations.append(self._write(operation, event))
         self.events.append(event)
-        self.grown.notify_all()
+        self.committed.notify_all()
         return state.CommitResponse(
             commit_ts=commit_ts,
             committed_at_us=event.committed_at_us,
@@ -140,8 +141,8 @@ class ToyState:
         )
 
     def _write(self, operation, event):
-        place = (operation.namespace, operation.agent_id, operation.key)
-        history = self.records.setdefault(place, [])
+        location = (operation.namespace, operation.agent_id, operation.key)
+        history = self.records.setdefault(location, [])
         written = operation.HasField("value")
         value = operation.value if written else None
         record = state.Record(
@@ -161,23 +162,23 @@ class ToyState:
             value=value,
         )
 
-    def _conflict(self, wanted):
-        record = self.record(wanted.namespace, wanted.agent_id, wanted.key)
+    def _conflict(self, precondition):
+        record = self.record(precondition.namespace, precondition.agent_id, precondition.key)
         holds = {
-            "version": record.version == wanted.version,
+            "version": record.version == precondition.version,
             "absent": not record.exists,
-            "unchanged_since": record.commit_ts <= wanted.unchanged_since,
+            "unchanged_since": record.commit_ts <= precondition.unchanged_since,
         }
-        if holds[wanted.WhichOneof("expected")]:
+        if holds[precondition.WhichOneof("expected")]:
             return None
         conflict = common.Conflict(
-            namespace=wanted.namespace,
-            agent_id=wanted.agent_id,
-            key=wanted.key,
+            namespace=precondition.namespace,
+            agent_id=precondition.agent_id,
+            key=precondition.key,
             actual_version=record.version,
             actual_commit_ts=record.commit_ts,
             actual_exists=record.exists,
         )
-        expected = wanted.WhichOneof("expected")
-        setattr(conflict, expected, getattr(wanted, expected))
+        expected = precondition.WhichOneof("expected")
+        setattr(conflict, expected, getattr(precondition, expected))
         return conflict

@@ -1,4 +1,4 @@
-"""Leases, claims and values with a ttl, as programs use them: both clients against one node."""
+"""Leases, claims and expiring values, tested with both clients against one node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.helpers.waiting import eventually
 
 
 def with_client(scenario):
-    """Runs a scenario in a thread, with a client of a node that serves on this one."""
+    """Run the test in a thread, with a client of a node served on this thread."""
 
     async def serve(directory):
         async with serving(directory) as served:
@@ -40,7 +40,7 @@ def with_client(scenario):
 
 
 @with_client
-def test_a_value_with_a_ttl_goes_by_itself(client):
+def test_value_with_a_ttl_expires(client):
     client.put("a", "kept", 1, ttl=timedelta(seconds=1))
     client.put("a", "kept", 2)
     first = client.put("a", "k", 1, ttl=1)
@@ -51,14 +51,14 @@ def test_a_value_with_a_ttl_goes_by_itself(client):
 
 
 @with_client
-def test_one_holder_has_a_lease_and_others_wait_for_it(client):
+def test_lease_has_one_holder_and_others_wait(client):
     order = []
 
     def second():
         with client.lease("a", "lock", holder="second"):
             order.append("second")
 
-    # It would end by itself long after the test.
+    # The TTL is far longer than the test, so only the release can free the lease.
     with client.lease("a", "lock", holder="first", ttl=3600) as lease:
         waiting = threading.Thread(target=second)
         waiting.start()
@@ -72,13 +72,13 @@ def test_one_holder_has_a_lease_and_others_wait_for_it(client):
 
 
 @with_client
-def test_a_lease_that_does_not_end_is_refused_in_words(client):
+def test_held_lease_raises_an_error_naming_the_holder(client):
     with client.lease("a", "lock", holder="me"), pytest.raises(LeaseHeldError, match="'me'"):
         client.lease("a", "lock", wait_s=0).take()
 
 
 @with_client
-def test_a_lease_lasts_as_long_as_its_holder_lives(client):
+def test_lease_is_renewed_in_the_background(client):
     with client.lease("a", "lock", ttl=5) as lease:
         taken_s = lease.renewed_s
         eventually(lambda: lease.renewed_s > taken_s + lease.ttl)
@@ -89,10 +89,10 @@ def test_a_lease_lasts_as_long_as_its_holder_lives(client):
 
 
 @with_client
-def test_a_holder_that_was_away_too_long_writes_nothing(client):
+def test_holder_of_an_expired_lease_is_fenced(client):
     lease = client.lease("a", "lock", ttl=3)
     lease.take()
-    lease._stop()  # as if the process stood still
+    lease._stop()  # simulates a paused process
     tx = client.begin_transaction()
     tx.require(lease)
     tx.write("a", "k", 1)
@@ -105,8 +105,8 @@ def test_a_holder_that_was_away_too_long_writes_nothing(client):
 
 
 @with_client
-def test_a_lease_that_an_operator_ends_is_lost_and_its_holder_is_told(client):
-    # It would notice by itself when it renews the lease, after a third of this.
+def test_holder_is_notified_when_its_lease_is_revoked(client):
+    # With this TTL, no renewal during the test could reveal the loss.
     lease = client.lease("a", "lock", ttl=3600)
     lease.take()
     client.end_lease("a", "lock")
@@ -125,7 +125,7 @@ def test_a_lease_that_an_operator_ends_is_lost_and_its_holder_is_told(client):
 
 
 @with_client
-def test_only_the_holder_of_a_claim_writes_the_agent(client):
+def test_only_the_claim_holder_can_write_the_agent(client):
     with client.claim("a", holder="owner") as claim:
         claim.put("k", 1)
         with claim.begin_transaction(reason="work") as tx:
@@ -144,7 +144,7 @@ def test_only_the_holder_of_a_claim_writes_the_agent(client):
 
 
 @with_client
-def test_the_holder_of_a_claim_that_ended_is_told_who_has_it(client):
+def test_revoked_claim_raises_stale_owner_error(client):
     claim = client.claim("a")
     claim.take()
     client.end_lease("a")
@@ -156,7 +156,7 @@ def test_the_holder_of_a_claim_that_ended_is_told_who_has_it(client):
 
 
 @with_client
-def test_a_ttl_of_nothing_or_of_a_century_is_refused_in_words(client):
+def test_out_of_range_ttl_is_rejected(client):
     for ttl in (0, 0.5, 100 * 366 * 24 * 3600, "soon", float("nan"), True):
         with pytest.raises(InvalidRequestError, match="ttl is"):
             client.put("a", "k", 1, ttl=ttl)
@@ -166,12 +166,12 @@ def test_a_ttl_of_nothing_or_of_a_century_is_refused_in_words(client):
 
 
 @with_client
-def test_what_nobody_holds_cannot_be_ended(client):
+def test_revoking_an_unheld_lease_fails(client):
     with pytest.raises(LeaseLostError):
         client.end_lease("a", "lock")
 
 
-def test_a_closed_client_renews_nothing(tmp_path):
+def test_closed_client_stops_renewing(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             client = AsyncStatehouse(served.address)
@@ -185,7 +185,7 @@ def test_a_closed_client_renews_nothing(tmp_path):
 
 
 @with_client
-def test_history_tells_who_held_what_and_what_expired(client):
+def test_history_records_claims_and_expirations(client):
     with client.claim("a", holder="owner") as claim:
         claim.put("k", 1, ttl=1)
     eventually(lambda: not client.get_state("a", "k").exists)
@@ -227,17 +227,17 @@ with client.lease("a", "lock", ttl=5) as lease:
 """
 
 
-def test_a_forked_child_holds_no_lease_and_leaves_its_parent_the_one_it_has(tmp_path):
+def test_forked_child_cannot_release_its_parents_lease(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             command = [sys.executable, "-W", "ignore", "-c", FORK, served.address]
-            program = await asyncio.create_subprocess_exec(*command)
-            assert await program.wait() == 0
+            child = await asyncio.create_subprocess_exec(*command)
+            assert await child.wait() == 0
 
     run(scenario)
 
 
-def test_programs_of_the_v1_protocol_are_told_who_owns_the_agent(tmp_path):
+def test_v1_commit_to_a_claimed_agent_names_the_owner(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
             async with client.claim("a", holder="owner"):
@@ -245,14 +245,14 @@ def test_programs_of_the_v1_protocol_are_told_who_owns_the_agent(tmp_path):
                 await served.call(
                     "v1", "Write", txn_id=txn_id, agent_id="a", key="k", value={"string_value": "v"}
                 )
-                refused = await served.expect_error("v1", "Commit", txn_id=txn_id)
-                assert "'owner'" in refused.text
+                error = await served.expect_error("v1", "Commit", txn_id=txn_id)
+                assert "'owner'" in error.text
             assert not (await client.get_state("a", "k")).exists
 
     run(scenario)
 
 
-def test_tasks_wait_for_each_other(tmp_path):
+def test_lease_serializes_asyncio_tasks(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
             held = []
@@ -281,5 +281,5 @@ def test_tasks_wait_for_each_other(tmp_path):
     run(scenario)
 
 
-def test_a_transaction_refused_for_its_lease_is_not_one_in_doubt():
+def test_stale_owner_error_is_not_a_transaction_aborted_error():
     assert not issubclass(StaleOwnerError, TransactionAbortedError)

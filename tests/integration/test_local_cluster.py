@@ -1,4 +1,4 @@
-"""scripts/local_cluster.py: clusters that come up, break on demand, and touch nothing of others."""
+"""LocalCluster and scripts/local_cluster.py, which must never touch unrelated processes."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
 
 
-def test_the_whole_life_of_a_cluster_from_the_shell(tmp_path):
+def test_cluster_lifecycle_from_the_command_line(tmp_path):
     data = tmp_path / "nodes"
-    # Nobody else is given these ports while the cluster is stopped.
+    # free_base_port keeps the ports reserved while the cluster is stopped.
     started = _run("start", "--base-port", str(free_base_port(4)), "--data", data)
     try:
         assert started.returncode == 0, started.stderr
@@ -44,7 +44,7 @@ def test_the_whole_life_of_a_cluster_from_the_shell(tmp_path):
         with Statehouse(url=url) as client:
             with client.begin_transaction() as tx:
                 tx.write("a", "k", {"kept": True})
-            assert _run("start", "--data", data).returncode == 0, "starting twice is no error"
+            assert _run("start", "--data", data).returncode == 0, "start must be idempotent"
 
             assert _run("kill", "n2", "--data", data).returncode == 0
             one_down = _run("status", "--data", data)
@@ -58,9 +58,9 @@ def test_the_whole_life_of_a_cluster_from_the_shell(tmp_path):
             assert client.get_state("a", "k").value == {"kept": True}
         assert _run("restart", "2", "--data", data).returncode == 0
         assert "there is no n7" in _run("restart", "7", "--data", data).stderr
-        # A node that is busy for a second does not answer in time.
+        # Retry, because a busy node may time out.
         eventually(lambda: _run("status", "--data", data).returncode == 0)
-        assert _run("join", "4", "--data", data).returncode == 0  # and nobody adds it
+        assert _run("join", "4", "--data", data).returncode == 0  # never added as a member
 
         stopped = _run("stop", "--data", data)
         assert (stopped.returncode, stopped.stderr) == (0, "")
@@ -74,50 +74,50 @@ def test_the_whole_life_of_a_cluster_from_the_shell(tmp_path):
     assert f"there is no cluster in {data}" in _run("stop", "--data", data).stderr
 
 
-def test_a_start_succeeds_though_a_node_is_busy_a_moment_later(tmp_path, capsys):
+def test_start_succeeds_even_if_a_node_is_busy_afterwards(tmp_path, capsys):
     busy = SimpleNamespace(
         start=lambda: None, reports=list, takes_writes=lambda: False, endpoints="one"
     )
     run = runpy.run_path(str(SCRIPT))["_run"]
     run.__globals__["LocalCluster"] = lambda *_, **__: busy
-    asked = SimpleNamespace(command="start", data=tmp_path, nodes=1, base_port=0)
-    assert run(asked) == 0
+    arguments = SimpleNamespace(command="start", data=tmp_path, nodes=1, base_port=0)
+    assert run(arguments) == 0
     assert "takes no writes\nexport STATEHOUSE_URL=one" in capsys.readouterr().out
 
 
 def test_clusters_run_side_by_side(fresh_cluster):
-    one, other = fresh_cluster(nodes=1), fresh_cluster(nodes=1)
-    with Statehouse(url=one.endpoints) as client, client.begin_transaction() as tx:
+    first, second = fresh_cluster(nodes=1), fresh_cluster(nodes=1)
+    with Statehouse(url=first.endpoints) as client, client.begin_transaction() as tx:
         tx.write("a", "k", 1)
-    with Statehouse(url=other.endpoints) as client:
+    with Statehouse(url=second.endpoints) as client:
         assert not client.get_state("a", "k").exists
 
 
-def test_nobody_is_given_the_ports_of_a_cluster_that_does_not_run_yet(monkeypatch):
+def test_ports_are_reserved_before_the_cluster_starts(monkeypatch):
     base = free_base_port(12)
-    shares = [base, base + 10]
-    peers = [share + processes.PEER_PORT_OFFSET for share in shares]
-    monkeypatch.setattr(processes, "FREE_PORTS", [*shares, *peers])
+    client_ports = [base, base + 10]
+    peers = [port + processes.PEER_PORT_OFFSET for port in client_ports]
+    monkeypatch.setattr(processes, "FREE_PORTS", [*client_ports, *peers])
     with pytest.raises(ClusterError, match="no free ports"):
         free_base_port(1)
 
 
-def test_a_port_in_use_is_a_sentence_and_starts_nothing(tmp_path):
+def test_port_in_use_is_reported_and_nothing_starts(tmp_path):
     base = free_base_port(1)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base))
         taken.listen()
-        ended = _run("start", "--nodes", "1", "--base-port", str(base), "--data", tmp_path / "c")
-    assert ended.returncode == 1
-    assert f"127.0.0.1:{base}, which n1 needs, is in use" in ended.stderr
+        result = _run("start", "--nodes", "1", "--base-port", str(base), "--data", tmp_path / "c")
+    assert result.returncode == 1
+    assert f"127.0.0.1:{base}, which n1 needs, is in use" in result.stderr
     assert LocalCluster(tmp_path / "c", base_port=base + 10), "other ports may be chosen now"
 
 
-def test_a_cluster_that_two_programs_start_at_once_runs_once(tmp_path, monkeypatch):
+def test_concurrent_starts_launch_the_cluster_once(tmp_path, monkeypatch):
     both, started, start = Barrier(2), [], Process.start
 
     def check_ports(_):
-        with suppress(BrokenBarrierError):  # the other one waits until the cluster runs
+        with suppress(BrokenBarrierError):  # the second start is blocked by the lock
             both.wait(0.5)
 
     monkeypatch.setattr(Node, "check_ports", check_ports)
@@ -132,7 +132,7 @@ def test_a_cluster_that_two_programs_start_at_once_runs_once(tmp_path, monkeypat
         clusters[0].wipe()
 
 
-def test_the_folder_remembers_its_shape_and_refuses_another(tmp_path):
+def test_directory_records_its_layout_and_rejects_a_different_one(tmp_path):
     folder = tmp_path / "c"
     folder.mkdir()
     (folder / "cluster.json").write_text(json.dumps({"nodes": 3, "base_port": 21000}))
@@ -141,8 +141,8 @@ def test_the_folder_remembers_its_shape_and_refuses_another(tmp_path):
         LocalCluster(folder, nodes=5)
 
 
-def test_a_process_runs_from_the_moment_it_is_started(tmp_path):
-    # One in a hundred used to be called dead, while the kernel still loaded its program.
+def test_process_counts_as_running_immediately_after_start(tmp_path):
+    # Regression: about 1% were reported dead while the kernel was still loading the executable.
     for _ in range(500):
         process = Process.start(["/bin/sleep", "60"], tmp_path / "log")
         ran = process.runs("60")
@@ -151,35 +151,40 @@ def test_a_process_runs_from_the_moment_it_is_started(tmp_path):
         assert ran
 
 
-def test_a_process_that_ends_while_it_is_looked_at_leaves_no_zombie(tmp_path, monkeypatch):
-    process, look = Process.start(["/bin/sleep", "60"], tmp_path / "log"), processes._started_ticks
+def test_process_that_exits_during_inspection_leaves_no_zombie(tmp_path, monkeypatch):
+    process, started_ticks = (
+        Process.start(["/bin/sleep", "60"], tmp_path / "log"),
+        processes._started_ticks,
+    )
 
-    def look_late(pid):
+    def kill_then_read(pid):
         os.kill(pid, signal.SIGKILL)
-        eventually(lambda: look(pid) is None)
+        eventually(lambda: started_ticks(pid) is None)
 
-    monkeypatch.setattr(processes, "_started_ticks", look_late)
+    monkeypatch.setattr(processes, "_started_ticks", kill_then_read)
     assert not process.runs("60")
     assert not Path(f"/proc/{process.pid}").exists()
 
 
-def test_a_process_that_only_has_the_recorded_pid_is_left_alone(tmp_path):
+def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
     cluster = LocalCluster(tmp_path / "c", nodes=1, base_port=21000)
     node = cluster.node(1)
     node.folder.mkdir(parents=True)
     command = [sys.executable, "-c", "print(flush=True); input()"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as innocent:
-        # Until its program is loaded, only the time it started tells it from a node.
-        assert innocent.stdout.readline() == b"\n"
-        started = int(Path(f"/proc/{innocent.pid}/stat").read_text().rpartition(")")[2].split()[19])
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as unrelated:
+        # Until exec completes, only the start time distinguishes it from a node.
+        assert unrelated.stdout.readline() == b"\n"
+        started = int(
+            Path(f"/proc/{unrelated.pid}/stat").read_text().rpartition(")")[2].split()[19]
+        )
         for ticks in (started, started - 1):
-            node.record.write_text(json.dumps({"pid": innocent.pid, "started_ticks": ticks}))
+            node.record.write_text(json.dumps({"pid": unrelated.pid, "started_ticks": ticks}))
             with pytest.raises(ClusterError, match="does not run"):
                 cluster.kill(1)
             assert cluster.stop() == []
-        assert innocent.poll() is None
-        innocent.communicate(b"\n")
-    assert innocent.returncode == 0
+        assert unrelated.poll() is None
+        unrelated.communicate(b"\n")
+    assert unrelated.returncode == 0
 
 
 def test_a_recorded_pid_that_is_gone_is_not_running(tmp_path):
@@ -189,22 +194,22 @@ def test_a_recorded_pid_that_is_gone_is_not_running(tmp_path):
     assert cluster.node(1).pid() is None
 
 
-def test_only_a_cluster_is_wiped(tmp_path):
+def test_wipe_rejects_a_directory_without_a_cluster(tmp_path):
     (tmp_path / "precious").write_text("data")
-    ended = _run("wipe", "--data", tmp_path)
-    assert ended.returncode == 1
-    assert "nothing was removed" in ended.stderr
+    result = _run("wipe", "--data", tmp_path)
+    assert result.returncode == 1
+    assert "nothing was removed" in result.stderr
     assert (tmp_path / "precious").exists()
 
 
-def test_a_node_that_ends_at_once_is_told_with_its_last_words(tmp_path, monkeypatch):
+def test_node_that_exits_on_startup_is_reported(tmp_path, monkeypatch):
     folder = tmp_path / "c"
     (folder / "n1").mkdir(parents=True)
-    # The data directory cannot be made: a file is in its place.
+    # A file in its place prevents creating the data directory.
     (folder / "n1" / "data").write_text("")
-    ended = _run("start", "--nodes", "1", "--base-port", "0", "--data", folder)
-    assert ended.returncode == 1
-    assert "n1 ended" in ended.stderr
+    result = _run("start", "--nodes", "1", "--base-port", "0", "--data", folder)
+    assert result.returncode == 1
+    assert "n1 ended" in result.stderr
     assert LocalCluster(folder).node(1).pid() is None
 
 
@@ -212,41 +217,43 @@ def test_a_killed_node_leaves_no_zombie_behind(fresh_cluster):
     cluster = fresh_cluster(nodes=1)
     pid = cluster.node(1).pid()
     cluster.kill(1)
-    eventually(lambda: not Path(f"/proc/{pid}").exists(), what=f"the end of process {pid}")
+    eventually(lambda: not Path(f"/proc/{pid}").exists(), what=f"process {pid} to exit")
 
 
-def test_settings_from_outside_do_not_reach_the_nodes(fresh_cluster, monkeypatch):
+def test_environment_settings_do_not_reach_the_nodes(fresh_cluster, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_USE_MEMORY", "1")
     cluster = fresh_cluster(nodes=1)
     assert any(cluster.node(1).data.iterdir())
     assert "STATEHOUSE_USE_MEMORY" in os.environ
 
 
-def test_a_throwaway_cluster_survives_a_kill_and_leaves_nothing_behind():
+def test_temporary_cluster_survives_a_kill_and_cleans_up():
     with LocalCluster() as cluster, cluster.client() as client:
         folder, pids = cluster.folder, [node.pid() for node in cluster.nodes]
         client.transact(lambda tx: tx.write("a", "k", 1))
         eventually(
-            lambda: all(one.status and one.status.commit_ts == 1 for one in cluster.reports()),
+            lambda: all(
+                report.status and report.status.commit_ts == 1 for report in cluster.reports()
+            ),
             what="the write applied by all",
         )
         cluster.kill(1)
-        # A node that stands still does not hold up the end.
+        # A stopped process must not block the cleanup.
         os.kill(pids[1], signal.SIGSTOP)
         assert client.get_state("a", "k", stale=True).value == 1
     assert not folder.exists()
     assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 
-def test_a_throwaway_cluster_ends_with_its_program_though_that_is_killed(tmp_path):
-    program = (
+def test_temporary_cluster_exits_when_its_parent_is_killed(tmp_path):
+    script = (
         "from statehouse.testing import LocalCluster\n"
         "with LocalCluster(nodes=1) as cluster:\n"
         "    print(cluster.folder, flush=True)\n"
         "    input()"
     )
     with subprocess.Popen(
-        [sys.executable, "-c", program],
+        [sys.executable, "-c", script],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -255,10 +262,10 @@ def test_a_throwaway_cluster_ends_with_its_program_though_that_is_killed(tmp_pat
         cluster = LocalCluster(parent.stdout.readline().strip())
         assert cluster.node(1).pid() is not None
         parent.kill()
-    eventually(lambda: cluster.node(1).pid() is None, what="the end of its node")
+    eventually(lambda: cluster.node(1).pid() is None, what="the node to exit")
 
 
-def test_a_node_holds_none_of_its_callers_descriptors(tmp_path):
+def test_node_inherits_no_file_descriptors(tmp_path):
     reading, writing = os.pipe()
     os.set_inheritable(writing, True)
     process = Process.start(["/bin/sleep", "60"], tmp_path / "log")

@@ -1,4 +1,4 @@
-"""A cluster that lost its majority for good lives on from one disk, which is only read."""
+"""Recovery from permanent quorum loss using one node's data directory, which is not modified."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.helpers.waiting import eventually
 COMMITS = 40
 
 
-def content(folder):
-    """Every file below a folder, with what it holds and when it was changed."""
+def fingerprint(folder):
+    """Return the modification time and hash of every file under a directory."""
     return {
         path.relative_to(folder): (
             path.stat().st_mtime_ns,
@@ -37,8 +37,8 @@ def recover(*arguments):
 
 
 @pytest.fixture(scope="module")
-def lost(tmp_path_factory):
-    """Three nodes, killed under their data; n3 lags behind. And a client that knew them."""
+def lost_cluster(tmp_path_factory):
+    """Yield a killed cluster (n3 lags), a rejected recovery attempt and a client from before."""
     cluster = LocalCluster(tmp_path_factory.mktemp("lost"))
     cluster.start()
     with cluster.client() as client:
@@ -47,49 +47,49 @@ def lost(tmp_path_factory):
                 cluster.kill(3)
             with client.begin_transaction(reason=f"step {number}") as tx:
                 tx.write("scout", "step", number)
-    refused = recover("--from", cluster.node(1).data)
-    places = f"{cluster.endpoints},{cluster.node(5).client_address}"
-    with Statehouse(places, timeout=2) as witness:
-        assert eventually(partial(witness.get_state, "scout", "step")).commit_ts == COMMITS
+    rejected = recover("--from", cluster.node(1).data)
+    addresses = f"{cluster.endpoints},{cluster.node(5).client_address}"
+    with Statehouse(addresses, timeout=2) as old_client:
+        assert eventually(partial(old_client.get_state, "scout", "step")).commit_ts == COMMITS
         for number in (1, 2):
             cluster.kill(number)
-        yield cluster, refused, witness
+        yield cluster, rejected, old_client
     cluster.wipe()
 
 
-def test_a_running_node_is_left_alone(lost):
-    _, refused, _ = lost
-    assert (refused.returncode, refused.stdout) == (1, "")
-    assert "is in use by process" in refused.stderr
+def test_recovery_rejects_a_running_node(lost_cluster):
+    _, rejected, _ = lost_cluster
+    assert (rejected.returncode, rejected.stdout) == (1, "")
+    assert "is in use by process" in rejected.stderr
 
 
-def test_one_survivor_becomes_a_cluster_that_grows(lost, tmp_path):
-    cluster, _, witness = lost
+def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
+    cluster, _, old_client = lost_cluster
     source, new = cluster.node(1).data, tmp_path / "new"
-    before = content(source)
-    looked = recover("--from", source)
-    assert looked.returncode == 0, looked.stderr
-    assert "which had the members n1, n2, n3" in looked.stdout
-    assert f"last commit:  {COMMITS} of " in looked.stdout
+    before = fingerprint(source)
+    inspection = recover("--from", source)
+    assert inspection.returncode == 0, inspection.stderr
+    assert "which had the members n1, n2, n3" in inspection.stdout
+    assert f"last commit:  {COMMITS} of " in inspection.stdout
     peer, other = cluster.node(5).peer_address, cluster.node(6).peer_address
     node = ["--data", new, "--name", "n1", "--peer-listen", peer]
-    refused = recover("--from", source, "--new-cluster", *node, "--listen", "127.0.0.1:0")
-    assert "clients cannot be sent to 127.0.0.1:0" in refused.stderr
+    rejected = recover("--from", source, "--new-cluster", *node, "--listen", "127.0.0.1:0")
+    assert "clients cannot be sent to 127.0.0.1:0" in rejected.stderr
     assert not new.exists()
     node += ["--listen", cluster.node(5).client_address]
-    made = recover("--from", source, "--new-cluster", *node)
-    assert made.returncode == 0, made.stderr
-    assert f"up to commit {COMMITS} of " in made.stdout
-    assert content(source) == before
+    created = recover("--from", source, "--new-cluster", *node)
+    assert created.returncode == 0, created.stderr
+    assert f"up to commit {COMMITS} of " in created.stdout
+    assert fingerprint(source) == before
 
     again = recover("--from", source, "--new-cluster", *node)
     assert (again.returncode, "is not empty" in again.stderr) == (1, True)
 
-    joins = [*DAEMON, "--name", "n2", "--join", "--peer-listen", other]
-    joins += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "n2")]
+    join_command = [*DAEMON, "--name", "n2", "--join", "--peer-listen", other]
+    join_command += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "n2")]
     with (
         running([*DAEMON, *map(str, node)], tmp_path / "n1.log") as (_, address),
-        running(joins, tmp_path / "n2.log", "joining"),
+        running(join_command, tmp_path / "n2.log", "joining"),
         Statehouse(address) as client,
     ):
         assert client.get_state("scout", "step").value == COMMITS - 1
@@ -100,40 +100,40 @@ def test_one_survivor_becomes_a_cluster_that_grows(lost, tmp_path):
             tx.write("scout", "step", "on two nodes")
         status = client.cluster_status()
         assert [member.name for member in status.members] == ["n1", "n2"]
-        assert status.cluster_id not in looked.stdout
+        assert status.cluster_id not in inspection.stdout
 
-        def told() -> str:
+        def read_error() -> str:
             with pytest.raises(HistoryReplacedError) as replaced:
-                witness.get_state("scout", "step", at=COMMITS)
+                old_client.get_state("scout", "step", at=COMMITS)
             return str(replaced.value)
 
-        assert f"cluster {status.cluster_id} now" in eventually(told)
+        assert f"cluster {status.cluster_id} now" in eventually(read_error)
 
 
-def test_the_log_tells_which_disk_is_ahead(lost):
-    cluster, *_ = lost
-    ends = [recover("--from", cluster.node(number).data).stdout for number in (2, 3)]
-    assert f"last commit:  {COMMITS}" in ends[0]
-    assert f"last commit:  {COMMITS}" not in ends[1]
+def test_inspection_shows_which_node_has_the_latest_commit(lost_cluster):
+    cluster, *_ = lost_cluster
+    outputs = [recover("--from", cluster.node(number).data).stdout for number in (2, 3)]
+    assert f"last commit:  {COMMITS}" in outputs[0]
+    assert f"last commit:  {COMMITS}" not in outputs[1]
 
 
-def test_a_cluster_that_lives_is_not_lost(lost, tmp_path):
-    cluster, *_ = lost
+def test_recovery_rejects_a_cluster_that_still_has_quorum(lost_cluster, tmp_path):
+    cluster, *_ = lost_cluster
     cluster.spawn(1)
     cluster.spawn(2)
     cluster.wait(lambda reports: sum(report.serving for report in reports) == 2)
-    into = ["--new-cluster", "--data", tmp_path / "x"]
-    # Of a node that takes its time it says that it may be alive.
+    options = ["--new-cluster", "--data", tmp_path / "x"]
+    # Retry, because a slow node is reported only as possibly alive.
     eventually(
         lambda: (
-            "is not lost: n1, n2 answer" in recover("--from", cluster.node(3).data, *into).stderr
+            "is not lost: n1, n2 answer" in recover("--from", cluster.node(3).data, *options).stderr
         )
     )
     assert not (tmp_path / "x").exists()
 
 
-def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost, tmp_path):
-    cluster, *_ = lost
+def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost_cluster, tmp_path):
+    cluster, *_ = lost_cluster
     cluster.start()
     cluster.stop()
     for node in cluster.nodes:
@@ -141,7 +141,7 @@ def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost, tmp_path):
         directory.store(msgspec.structs.replace(directory.load(), removed=True))
         directory.close()
     started = cluster.spawn(1)
-    eventually(lambda: cluster.node(1).pid() is None, what=f"the end of {started}")
+    eventually(lambda: cluster.node(1).pid() is None, what=f"process {started} to exit")
     assert "n1 was removed from cluster" in cluster.node(1).log.read_text()
-    refused = recover("--from", cluster.node(1).data, "--new-cluster", "--data", tmp_path / "x")
-    assert "n1 is recorded as removed" in refused.stderr
+    rejected = recover("--from", cluster.node(1).data, "--new-cluster", "--data", tmp_path / "x")
+    assert "n1 is recorded as removed" in rejected.stderr

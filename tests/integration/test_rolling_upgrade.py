@@ -1,4 +1,4 @@
-"""A cluster under load goes to a release that knows one feature level more, one node at a time."""
+"""A rolling upgrade under load to a release that supports one more feature level."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ from tests.helpers.workload import AGENT, Writers, check_history
 start_process = Process.start
 
 
-def start_later(command: list[str], log: Path) -> Process:
-    """Starts a node with the program of the later release."""
+def start_future_release(command: list[str], log: Path) -> Process:
+    """Start a node with the simulated future release."""
     options = command[command.index("-m") + 2 :]
     return start_process([command[0], "-m", future_release.__name__, *options], log)
 
 
 @pytest.fixture
 def upgrade(monkeypatch: pytest.MonkeyPatch):
-    """Restarts a node with the later release."""
+    """Return a function that restarts a node with the future release."""
 
     def restart(cluster: LocalCluster, number: int) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(Process, "start", start_later)
+            patch.setattr(Process, "start", start_future_release)
             cluster.restart(number)
 
     return restart
 
 
 def write_twice(cluster: LocalCluster, sequence: int) -> str:
-    """Makes the new call; returns the refusal in words, or ""."""
+    """Commit with the new action; return the error message, or "" on success."""
     method = methods(STATE_SERVICE)["Commit"]
     leader = cluster.leader()
     assert leader is not None
@@ -60,47 +60,51 @@ def write_twice(cluster: LocalCluster, sequence: int) -> str:
 
 
 @pytest.mark.slow
-def test_clients_go_on_while_a_cluster_is_upgraded(fresh_cluster: StartCluster, upgrade) -> None:
+def test_clients_keep_writing_during_a_rolling_upgrade(
+    fresh_cluster: StartCluster, upgrade
+) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
         writers = Writers(client, 4)
         writers.start()
         upgrade(cluster, 1)
         members.transfer_leadership(client, "n1")
-        cluster.restart(1)  # back again: nothing was written that the release before cannot read
+        cluster.restart(1)  # a downgrade works until the feature level is raised
         for number in (1, 2):
             upgrade(cluster, number)
         members.transfer_leadership(client, "n2")
-        wanted = f"the cluster has {LEVEL - 1}; nothing was written: run a newer release on n3"
-        eventually(lambda: write_twice(cluster, 1).endswith(wanted), what="n3 named as behind")
+        expected = f"the cluster has {LEVEL - 1}; nothing was written: run a newer release on n3"
+        eventually(lambda: write_twice(cluster, 1).endswith(expected), what="an error naming n3")
         last_before = client.cluster_status().commit_ts
         upgrade(cluster, 3)
         eventually(lambda: client.cluster_status().level == LEVEL, what="the level raised")
         first_after = client.put("marks", "raised", True)
-        # Another one may lead by now; the same call is never carried out twice.
-        eventually(lambda: write_twice(cluster, 2) == "", what="the new call is taken")
+        # The leader may have changed; retrying is safe because the op ID is the same.
+        eventually(lambda: write_twice(cluster, 2) == "", what="the new action to be accepted")
         assert client.get("a", "k", namespace="new") == b"abab"
 
         writers.stop()
-        assert all(len(notes.acknowledged) > 20 for notes in writers.outcomes.values())
+        assert all(len(outcomes.acknowledged) > 20 for outcomes in writers.outcomes.values())
         check_history(client, writers.outcomes)
         events = list(client.replay(AGENT))
-        whole = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
+        rounded = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
         late = {e.commit_ts for e in events if e.commit_ts > first_after}
-        assert late <= whole
-        assert len(whole & set(range(last_before))) < last_before / 4
+        assert late <= rounded
+        assert len(rounded & set(range(last_before))) < last_before / 4
 
-        def agree() -> bool:
-            ends = [list(client.verify(address=node.client_address))[-1] for node in cluster.nodes]
-            assert all(end.ok for end in ends)
-            return len({(end.through, end.chain_hash) for end in ends}) == 1
+        def replicas_agree() -> bool:
+            results = [
+                list(client.verify(address=node.client_address))[-1] for node in cluster.nodes
+            ]
+            assert all(result.ok for result in results)
+            return len({(result.through, result.chain_hash) for result in results}) == 1
 
-        eventually(agree, what="the same record on all nodes")
+        eventually(replicas_agree, what="the same history on all nodes")
 
         cluster.stop_node(1)
         cluster.spawn(1)
         node = cluster.node(1)
-        assert node.ends(60), "the release before runs on with what it does not know"
+        assert node.ends(60), "the old release must refuse to run at the new level"
         assert f"the cluster has feature level {LEVEL}, and" in node.last_log_lines()
 
 
@@ -119,12 +123,10 @@ PIP = """#!/bin/sh
 """
 
 
-def test_the_page_for_operators_works_as_it_stands(
-    fresh_cluster: StartCluster, tmp_path: Path
-) -> None:
+def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
     cluster = fresh_cluster(nodes=1)
-    for name, program in (("systemctl", SYSTEMCTL), ("pip", PIP)):
-        (tmp_path / name).write_text(program)
+    for name, script in (("systemctl", SYSTEMCTL), ("pip", PIP)):
+        (tmp_path / name).write_text(script)
         (tmp_path / name).chmod(0o755)
     environment = {
         **os.environ,

@@ -1,4 +1,4 @@
-"""64 threads of one client on one stream: nothing lost, doubled or mixed up, whoever fails."""
+"""64 threads share one client's stream; no call is lost, duplicated or misrouted."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.helpers.workload import Writers, check_history
 THREADS = 64
 
 
-def together(work: Callable[[int], object]) -> list[object]:
-    """What `work(number)` returned or raised, in THREADS threads that start at once."""
+def run_concurrently(work: Callable[[int], object]) -> list[object]:
+    """Run `work(number)` in THREADS threads at once; return each result or exception."""
     start = threading.Barrier(THREADS)
     outcomes: list[object] = [None] * THREADS
 
@@ -43,29 +43,29 @@ def put(client: Statehouse, agent_id: str, key: str, value: object) -> int:
     return tx.commit_ts
 
 
-def test_each_of_64_threads_gets_its_own_answers(cluster: LocalCluster, agent_id: str) -> None:
+def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str) -> None:
     with Statehouse(cluster.endpoints) as client:
 
         def work(number: int) -> list[int]:
             seen = []
             for turn in range(10):
                 at = put(client, agent_id, f"k{number}", [number, turn])
-                found = client.get_state(agent_id, f"k{number}")
-                assert (found.value, found.version, found.commit_ts) == (
+                record = client.get_state(agent_id, f"k{number}")
+                assert (record.value, record.version, record.commit_ts) == (
                     [number, turn],
                     turn + 1,
                     at,
                 )
-                assert found.served_at >= at
+                assert record.served_at >= at
                 seen.append(at)
             return seen
 
-        outcomes = together(work)
+        outcomes = run_concurrently(work)
         committed = [at for seen in outcomes if isinstance(seen, list) for at in seen]
         assert len(set(committed)) == THREADS * 10, outcomes
 
 
-def test_a_conflict_and_a_refusal_among_others_are_their_own(
+def test_errors_affect_only_the_failing_calls_of_a_batch(
     cluster: LocalCluster, agent_id: str
 ) -> None:
     with Statehouse(cluster.endpoints) as client:
@@ -76,7 +76,7 @@ def test_a_conflict_and_a_refusal_among_others_are_their_own(
                 with client.begin_transaction() as tx:
                     tx.write(agent_id, "taken", 2, if_absent=True)
             if number == 8:
-                # Only the node has this limit, so it is the node that refuses.
+                # Only the server enforces this limit.
                 with client.begin_transaction(reason="x" * 20_000) as tx:
                     tx.write(agent_id, "large", 2)
             if number == 9:
@@ -84,13 +84,13 @@ def test_a_conflict_and_a_refusal_among_others_are_their_own(
                     tx.write(agent_id, "huge", "x" * 1024 * 1024)
             return put(client, agent_id, f"k{number}", number)
 
-        outcomes = together(work)
-        conflict, refused, huge = outcomes[7:10]
+        outcomes = run_concurrently(work)
+        conflict, rejected, huge = outcomes[7:10]
         assert isinstance(conflict, ConflictError)
         assert conflict.conflicts[0].key == "taken"
-        assert isinstance(refused, TransactionError)
-        assert isinstance(refused.cause, TooLargeError)
-        assert refused.cause.limit_name == "metadata_bytes_max"
+        assert isinstance(rejected, TransactionError)
+        assert isinstance(rejected.cause, TooLargeError)
+        assert rejected.cause.limit_name == "metadata_bytes_max"
         assert isinstance(huge, TooLargeError)
         others = [outcome for number, outcome in enumerate(outcomes) if number not in (7, 8, 9)]
         assert all(isinstance(outcome, int) for outcome in others), others
@@ -98,7 +98,7 @@ def test_a_conflict_and_a_refusal_among_others_are_their_own(
         assert len(keys) == THREADS - 3 + 1
 
 
-def test_large_values_travel_beside_small_ones(cluster: LocalCluster, agent_id: str) -> None:
+def test_large_and_small_values_are_sent_concurrently(cluster: LocalCluster, agent_id: str) -> None:
     with Statehouse(cluster.endpoints) as client:
 
         def work(number: int) -> bool:
@@ -106,10 +106,10 @@ def test_large_values_travel_beside_small_ones(cluster: LocalCluster, agent_id: 
             put(client, agent_id, f"k{number}", value)
             return client.get_state(agent_id, f"k{number}").value == value
 
-        assert together(work) == [True] * THREADS
+        assert run_concurrently(work) == [True] * THREADS
 
 
-def test_the_leaders_death_in_mid_stream_loses_and_doubles_nothing(
+def test_leader_failure_mid_stream_loses_and_duplicates_nothing(
     fresh_cluster: StartCluster,
 ) -> None:
     cluster = fresh_cluster(nodes=3)
@@ -137,7 +137,7 @@ def test_the_leaders_death_in_mid_stream_loses_and_doubles_nothing(
         check_history(client, writers.outcomes)
 
 
-def test_a_leader_that_is_asked_to_stop_fails_nobody_though_streams_are_open(
+def test_graceful_leader_stop_fails_no_call_on_open_streams(
     fresh_cluster: StartCluster,
 ) -> None:
     cluster = fresh_cluster(nodes=3)
@@ -152,6 +152,6 @@ def test_a_leader_that_is_asked_to_stop_fails_nobody_though_streams_are_open(
             eventually(lambda: writers.acknowledged_count > before + 50, what="more commits")
         finally:
             writers.stop()
-        refused = {value for notes in writers.outcomes.values() for value in notes.rejected}
-        assert refused == set()
+        rejected = {value for writer in writers.outcomes.values() for value in writer.rejected}
+        assert rejected == set()
         check_history(client, writers.outcomes)

@@ -1,9 +1,10 @@
-"""Time travel on real nodes, told alike by both clients: the past, its reasons, and its proof."""
+"""Historical reads, provenance, diffs and verification on real nodes, with both clients."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -29,35 +30,35 @@ from tests.helpers.waiting import eventually
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as made:
-        yield made
+    with request.param(cluster.endpoints) as connection:
+        yield connection
 
 
 class TestAsOf:
-    def test_every_read_is_of_that_point(self, client, agent_id):
+    def test_every_read_uses_the_views_point(self, client, agent_id):
         put(client, agent_id, "a/1", 1)
         point = put(client, agent_id, "a/2", 2)
         put(client, agent_id, "a/1", 9)
         remove(client, agent_id, "a/2")
         put(client, agent_id, "b", 3)
-        then = client.as_of(point)
-        assert then.commit_ts == point
-        assert then.get_state(agent_id, "a/1").value == 1
-        assert [one.exists for one in then.get_many(agent_id, ["a/2", "b"]).values()] == [
+        view = client.as_of(point)
+        assert view.commit_ts == point
+        assert view.get_state(agent_id, "a/1").value == 1
+        assert [item.exists for item in view.get_many(agent_id, ["a/2", "b"]).values()] == [
             True,
             False,
         ]
-        assert then.list_keys(agent_id) == ["a/1", "a/2"]
-        assert [one.value for one in then.scan_prefix(agent_id, "a/")] == [1, 2]
-        assert list(then.snapshot(agent_id).records) == ["a/1", "a/2"]
-        assert [one.version for one in then.history(agent_id, "a/1")] == [1]
-        assert [one.key for one in then.blame(agent_id)] == ["a/1", "a/2"]
-        assert then.explain(agent_id, "a/1").root.operations[0].value == 1
-        assert [one.key for one in then.diff(agent_id).keys] == ["a/1", "a/2", "b"]
-        assert [event.commit_ts for event in then.replay(agent_id)][-1] == point
-        assert client.as_of(then.committed_at).commit_ts == point
+        assert view.list_keys(agent_id) == ["a/1", "a/2"]
+        assert [item.value for item in view.scan_prefix(agent_id, "a/")] == [1, 2]
+        assert list(view.snapshot(agent_id).records) == ["a/1", "a/2"]
+        assert [item.version for item in view.history(agent_id, "a/1")] == [1]
+        assert [item.key for item in view.blame(agent_id)] == ["a/1", "a/2"]
+        assert view.explain(agent_id, "a/1").root.operations[0].value == 1
+        assert [item.key for item in view.diff(agent_id).keys] == ["a/1", "a/2", "b"]
+        assert [event.commit_ts for event in view.replay(agent_id)][-1] == point
+        assert client.as_of(view.committed_at).commit_ts == point
 
-    def test_a_label_names_a_point_everywhere(self, client, agent_id):
+    def test_label_is_accepted_wherever_a_point_is(self, client, agent_id):
         point = put(client, agent_id, "k", 1)
         put(client, agent_id, "k", 2)
         assert client.label(agent_id, "then", point, actor="x", reason="why") == point
@@ -68,7 +69,7 @@ class TestAsOf:
         assert client.scan_prefix(agent_id, "", at="then")[0].value == 1
         assert client.as_of("then", agent_id).commit_ts == point
         assert [event.commit_ts for event in client.replay(agent_id, end_ts="then")] == [point]
-        assert [one.version for one in client.history(agent_id, "k", start_ts="then")] == [1, 2]
+        assert [item.version for item in client.history(agent_id, "k", start_ts="then")] == [1, 2]
         assert client.diff(agent_id, "then").changed[0].after.value == 2
 
     def test_labels_are_moved_listed_deleted_and_audited(self, client, agent_id):
@@ -105,16 +106,16 @@ class TestAsOf:
             tx.label(agent_id, "before", point)
         assert client.get_state(agent_id, "k", at="before").value == 1
 
-    def test_points_that_are_none_say_what_is_possible(self, client, agent_id):
+    def test_invalid_points_raise_specific_errors(self, client, agent_id):
         put(client, agent_id, "k", 1)
-        wrong = {
+        invalid_points = {
             FuturePointError: 10**12,
             BeforeBeginningError: datetime(2020, 1, 1, tzinfo=UTC),
             LabelNotFoundError: "no-such-label",
             InvalidRequestError: datetime(2020, 1, 1),
         }
-        for kind, at in wrong.items():
-            for ask in (
+        for kind, at in invalid_points.items():
+            for call in (
                 lambda at=at: client.get_state(agent_id, "k", at=at),
                 lambda at=at: client.as_of(at, agent_id),
                 lambda at=at: client.blame(agent_id, at),
@@ -124,44 +125,44 @@ class TestAsOf:
                 lambda at=at: client.fork(agent_id, f"{agent_id}-fork", at),
             ):
                 with pytest.raises(kind):
-                    ask()
+                    call()
         with pytest.raises(FuturePointError):
             client.as_of(datetime.now(UTC) + timedelta(days=1))
         assert values_of(client, agent_id, at=0) == {}
 
 
-class TestTheHistoryOfAKey:
-    def test_all_versions_with_their_commits(self, client, agent_id):
+class TestKeyHistory:
+    def test_history_returns_all_versions_with_their_commits(self, client, agent_id):
         put(client, agent_id, "k", {"a": 1}, actor="x", reason="first")
         remove(client, agent_id, "k")
         put(client, agent_id, "k", b"\x00", run_id="r")
-        told = list(client.history(agent_id, "k"))
-        assert [(one.version, one.exists, one.value) for one in told] == [
+        versions = list(client.history(agent_id, "k"))
+        assert [(item.version, item.exists, item.value) for item in versions] == [
             (1, True, {"a": 1}),
             (2, False, None),
             (3, True, b"\x00"),
         ]
-        assert (told[0].metadata.actor, told[2].metadata.run_id) == ("x", "r")
-        assert {(one.agent_id, one.key) for one in told} == {(agent_id, "k")}
+        assert (versions[0].metadata.actor, versions[2].metadata.run_id) == ("x", "r")
+        assert {(item.agent_id, item.key) for item in versions} == {(agent_id, "k")}
         newest = client.history(agent_id, "k", newest_first=True, limit=2)
-        assert [one.version for one in newest] == [3, 2]
+        assert [item.version for item in newest] == [3, 2]
         bounded = client.history(
-            agent_id, "k", start_ts=told[1].commit_ts, end_ts=told[1].committed_at
+            agent_id, "k", start_ts=versions[1].commit_ts, end_ts=versions[1].committed_at
         )
-        assert [one.version for one in bounded] == [2]
+        assert [item.version for item in bounded] == [2]
         assert list(client.history(agent_id, "never")) == []
 
-    def test_versions_made_while_it_is_read_are_left_out(self, client, agent_id):
+    def test_versions_written_during_iteration_are_excluded(self, client, agent_id):
         with client.begin_transaction() as tx:
             for number in range(1000):
                 tx.write(agent_id, "k", number)
-        reading = client.history(agent_id, "k")
-        told = [next(reading)]
+        iterator = client.history(agent_id, "k")
+        versions = [next(iterator)]
         put(client, agent_id, "k", "late")
-        told += reading
-        assert [one.value for one in told] == list(range(1000))
+        versions += iterator
+        assert [item.value for item in versions] == list(range(1000))
 
-    def test_blame_tells_who_set_each_field(self, client, agent_id):
+    def test_blame_attributes_each_field(self, client, agent_id):
         first = put(client, agent_id, "k", {"a": 1, "b": [1]}, actor="x")
         second = put(client, agent_id, "k", {"a": 2, "b": [1], "c": None}, actor="y")
         put(client, agent_id, "gone", 1)
@@ -174,40 +175,43 @@ class TestTheHistoryOfAKey:
         assert client.blame(agent_id, first)[0].last.commit_ts == first
 
 
-class TestWhy:
-    def test_reads_and_causes_lead_back_to_the_roots(self, client, agent_id):
-        asked = put(client, agent_id, "question", "where", actor="human")
+class TestProvenance:
+    def test_explain_follows_reads_and_causes(self, client, agent_id):
+        question = put(client, agent_id, "question", "where", actor="human")
         fact = put(client, agent_id, "fact", {"water": "south"}, tool_call_id="t")
-        with client.begin_transaction(actor="planner", caused_by=asked) as tx:
+        with client.begin_transaction(actor="planner", caused_by=question) as tx:
             where = tx.get(agent_id, "fact").value["water"]
             tx.get(agent_id, "veto")
             tx.write(agent_id, "plan", where)
             tx.write(agent_id, "secret", "not asked about")
-        why = client.explain(agent_id, "plan")
-        assert why.root.commit_ts == tx.commit_ts
-        assert {one.key: one.value for one in why.root.operations} == {
+        explanation = client.explain(agent_id, "plan")
+        assert explanation.root.commit_ts == tx.commit_ts
+        assert {item.key: item.value for item in explanation.root.operations} == {
             "plan": "south",
             "secret": None,
         }
-        assert [one.commit_ts for one in why.causes_of(why.root)] == [asked]
-        reads = [(read.key, read.version, made) for read, made in why.reads_of(why.root)]
-        assert reads == [("fact", 1, why.commits[fact]), ("veto", 0, None)]
-        assert set(why.commits) == {tx.commit_ts, asked, fact}
-        assert not why.truncated
-        tree = "\n".join(why.tree())
+        assert [item.commit_ts for item in explanation.causes_of(explanation.root)] == [question]
+        reads = [
+            (read.key, read.version, connection)
+            for read, connection in explanation.reads_of(explanation.root)
+        ]
+        assert reads == [("fact", 1, explanation.commits[fact]), ("veto", 0, None)]
+        assert set(explanation.commits) == {tx.commit_ts, question, fact}
+        assert not explanation.truncated
+        tree = "\n".join(explanation.tree())
         assert "planner" in tree
         assert "(not there)" in tree
 
-    def test_a_limit_leaves_out_what_is_furthest(self, client, agent_id):
+    def test_limit_truncates_the_most_distant_commits(self, client, agent_id):
         cause: tuple[int, ...] = ()
         for number in range(5):
             cause = (put(client, agent_id, "k", number, caused_by=cause),)
-        why = client.explain(agent_id, "k", limit=2)
-        assert (len(why.commits), why.truncated) == (2, True)
+        explanation = client.explain(agent_id, "k", limit=2)
+        assert (len(explanation.commits), explanation.truncated) == (2, True)
         assert client.explain(agent_id, "k", version=1).root.operations[0].value == 0
         assert client.explain(agent_id, "never").root is None
 
-    def test_runs_and_causes_are_found(self, client, agent_id):
+    def test_replay_filters_by_run_cause_and_prefix(self, client, agent_id):
         first = put(client, agent_id, "k", 1, run_id=f"run-{agent_id}")
         second = put(client, agent_id, "other", 2, run_id=f"run-{agent_id}", caused_by=first)
         put(client, agent_id, "k", 3)
@@ -219,7 +223,7 @@ class TestWhy:
 
 
 class TestDiff:
-    def test_between_points_and_between_agents(self, client, agent_id):
+    def test_diff_between_points_and_between_agents(self, client, agent_id):
         put(client, agent_id, "kept", 1)
         put(client, agent_id, "plan", {"steps": [{"name": "a"}]})
         a = put(client, agent_id, "old", b"\x00")
@@ -228,23 +232,26 @@ class TestDiff:
         b = put(client, agent_id, "new", None)
         diff = client.diff(agent_id, a, b)
         assert (diff.a, diff.b) == (a, b)
-        assert [one.key for one in diff.added] == ["new"]
-        assert [one.key for one in diff.removed] == ["old"]
+        assert [item.key for item in diff.added] == ["new"]
+        assert [item.key for item in diff.removed] == ["old"]
         (changed,) = diff.changed
-        assert [(one.path, one.kind) for one in changed.fields] == [
+        assert [(item.path, item.kind) for item in changed.fields] == [
             ("steps[0].name", "changed"),
             ("steps[1]", "added"),
         ]
         assert not client.diff(agent_id, b)
-        assert [one.key for one in client.diff(agent_id, a, b, prefix="n").keys] == ["new"]
+        assert [item.key for item in client.diff(agent_id, a, b, prefix="n").keys] == ["new"]
         other = f"{agent_id}-other"
         put(client, other, "kept", 1)
         between = client.diff(agent_id, other=other)
-        assert {one.key: one.kind for one in between.keys} == {"plan": "removed", "new": "removed"}
+        assert {item.key: item.kind for item in between.keys} == {
+            "plan": "removed",
+            "new": "removed",
+        }
 
 
-class TestWhetherItIsSo:
-    def test_every_node_verifies_its_record(self, client, cluster, agent_id):
+class TestVerification:
+    def test_every_node_verifies_its_history(self, client, cluster, agent_id):
         point = put(client, agent_id, "k", 1)
         for node in cluster.nodes:
             address = node.client_address
@@ -255,7 +262,7 @@ class TestWhetherItIsSo:
         *_, last = client.verify(agent_id)
         assert (last.events, last.ok) == (1, True)
 
-    def test_a_kept_head_is_shown_to_be_extended(self, client, agent_id):
+    def test_consistency_with_a_saved_head_is_verified(self, client, agent_id):
         old = client.head()
         points = [put(client, agent_id, "k", number) for number in range(30)]
         with client.begin_transaction() as tx:
@@ -282,29 +289,27 @@ class TestWhetherItIsSo:
             assert checked.ok, checked
             assert checked.events == len(events)
 
-    def test_a_replay_folds_into_the_state(self, client, agent_id):
-        draw = random.Random(5)
+    def test_replaying_events_reproduces_the_state(self, client, agent_id):
+        rng = random.Random(5)
         for number in range(40):
             with client.begin_transaction() as tx:
-                for key in draw.sample("abcdef", 2):
-                    if draw.random() < 0.3:
+                for key in rng.sample("abcdef", 2):
+                    if rng.random() < 0.3:
                         tx.delete(agent_id, key)
                     else:
-                        tx.write(agent_id, key, draw.choice([number, [number], b"\x00", None]))
+                        tx.write(agent_id, key, rng.choice([number, [number], b"\x00", None]))
             if number == 20:
                 client.fork(agent_id, f"{agent_id}-fork")
         put(client, f"{agent_id}-fork", "z", 1)
         for agent in (agent_id, f"{agent_id}-fork"):
-            folded = replay_state(client.replay(agent))
-            assert state_hash(folded) == state_hash(client.snapshot(agent))
-            assert folded.records == {
-                key: record_as_of(record, folded.records[key])
+            replayed = replay_state(client.replay(agent))
+            assert state_hash(replayed) == state_hash(client.snapshot(agent))
+            assert replayed.records == {
+                key: record_as_of(record, replayed.records[key])
                 for key, record in client.snapshot(agent).records.items()
             }
 
 
-def record_as_of(record, folded):
-    """The record with the served_at of another."""
-    from dataclasses import replace
-
-    return replace(record, served_at=folded.served_at)
+def record_as_of(record, replayed):
+    """Return the record with the other record's served_at."""
+    return replace(record, served_at=replayed.served_at)

@@ -1,4 +1,4 @@
-"""The workers of the second tutorial race, and one of them dies: each refund is paid once."""
+"""Second tutorial: each refund is paid once although workers race and one of them dies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ AMOUNT = 7
 
 @pytest.fixture
 def desk(cluster, agent_id, monkeypatch):
-    """A client of a namespace of the test's own, which the workers use too."""
+    """A client of this test's namespace, which the workers also use."""
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     with Statehouse() as client:
@@ -39,7 +39,7 @@ def _start(folder, name):
 
 
 def _approve(client, number):
-    """Two people approve everything; of each refund one of them is the one who did."""
+    """Approve a refund; return 1 if this was the first approval, otherwise 0."""
     try:
         with client.begin_transaction(actor="human") as tx:
             tx.write("desk", f"approval/{number}", {}, if_absent=True)
@@ -48,7 +48,7 @@ def _approve(client, number):
     return 1
 
 
-def test_workers_that_race_pay_each_refund_once(desk, tmp_path):
+def test_racing_workers_pay_each_refund_once(desk, tmp_path):
     markdown.save(markdown.snippets(PAGE.name, PAGE.read_text("utf-8")), tmp_path)
     with desk.begin_transaction() as tx:
         tx.write("bank", "balance", 1000)
@@ -65,14 +65,14 @@ def test_workers_that_race_pay_each_refund_once(desk, tmp_path):
     workers[0].kill()
     with desk.begin_transaction() as tx:
         tx.write("desk", "closed", True)
-    told = [line for worker in workers for line in worker.communicate(timeout=120)[0].splitlines()]
+    lines = [line for worker in workers for line in worker.communicate(timeout=120)[0].splitlines()]
 
     assert [worker.returncode for worker in workers] == [-9, 0, 0]
     paid = desk.scan_prefix("bank", "payment/")
     assert len(paid) == REFUNDS
     assert {record.version for record in paid} == {1}
     assert desk.get_state("bank", "balance").value == 1000 - REFUNDS * AMOUNT
-    assert len(told) == len(set(told)) <= REFUNDS, "what one says it paid, no other says"
+    assert len(lines) == len(set(lines)) <= REFUNDS, "two workers reported the same payment"
     events = list(desk.replay("bank"))
     payments = [op for event in events for op in event.operations if op.key != "balance"]
     assert len(payments) == REFUNDS

@@ -1,4 +1,4 @@
-"""The research agent of the first tutorial, killed at every line it executes."""
+"""First tutorial: the research agent resumes correctly after a kill at any line."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ STEPS = ["step/1-find", "step/2-read", "step/3-compare", "step/4-answer"]
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_killed_at_any_line_and_run_again_it_does_each_step_once(cluster, agent_id, tmp_path):
+def test_each_step_runs_once_when_killed_at_any_line(cluster, agent_id, tmp_path):
     markdown.save(markdown.snippets(PAGE.name, PAGE.read_text("utf-8")), tmp_path)
-    ended = subprocess.run(
-        [sys.executable, str(HERE / "killed_everywhere.py"), "research.py", agent_id],
+    result = subprocess.run(
+        [sys.executable, str(HERE / "kill_at_each_line.py"), "research.py", agent_id],
         cwd=tmp_path,
         env={**os.environ, "STATEHOUSE_URL": cluster.endpoints},
         capture_output=True,
@@ -30,9 +30,9 @@ def test_killed_at_any_line_and_run_again_it_does_each_step_once(cluster, agent_
         check=False,
         timeout=600,
     )
-    assert ended.returncode == 0, ended.stderr
-    killed = int(ended.stdout)
-    assert killed >= 60, "it has a loop of four steps, and a call for each"
+    assert result.returncode == 0, result.stderr
+    killed = int(result.stdout)
+    assert killed >= 60, "four steps with one call each span at least 60 lines"
     with Statehouse(url=cluster.endpoints) as client:
         for number in range(1, killed + 2):
             namespace = f"{agent_id}-{number}"

@@ -24,7 +24,7 @@ from statehouse.models.state import StateResult
 from statehouse_proto.v2 import common_pb2 as common
 
 from tests.fakes.fake_cluster import Refuse, Stall
-from tests.fakes.toy_state import FIRST_MOMENT_US
+from tests.fakes.toy_state import FIRST_COMMIT_US
 
 
 def put(client, key, value, agent_id="a", **options):
@@ -34,7 +34,7 @@ def put(client, key, value, agent_id="a", **options):
 
 
 def moment(commit_ts):
-    start = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=FIRST_MOMENT_US)
+    start = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=FIRST_COMMIT_US)
     return start + timedelta(seconds=commit_ts)
 
 

@@ -33,12 +33,12 @@ class SlowSession(ScriptedSession):
         super().__init__(Status=[cluster.StatusResponse(role=cluster.ROLE_LEADER)] * 9, **script)
         self._clock, self._delays_s = clock, list(delays_s)
 
-    def _answer(self, method, request):
+    def _respond(self, method, request):
         if method.name == "Commit":
             self._clock.now_s += self._delays_s.pop(0)
         if method.name == "WaitForLease":
             self._clock.now_s += request.wait_ms / 1000
-        return super()._answer(method, request)
+        return super()._respond(method, request)
 
 
 def done(commit_ts):

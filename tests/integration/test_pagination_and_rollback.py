@@ -1,4 +1,4 @@
-"""Lists in pages, one-line reads and writes, and taking back what was done."""
+"""Pagination, the put and get shortcuts, revert and rollback."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.helpers.waiting import eventually
 
 @pytest.fixture(scope="module")
 def client(cluster):
-    with closing(Statehouse(cluster.endpoints)) as made:
-        yield made
+    with closing(Statehouse(cluster.endpoints)) as connection:
+        yield connection
 
 
-def test_a_list_is_read_page_by_page_from_either_end(client, agent_id):
+def test_pagination_in_both_directions(client, agent_id):
     names = [f"episode/{number:03}" for number in range(7)]
     with client.begin_transaction() as tx:
         for number, name in enumerate(names):
@@ -36,7 +36,7 @@ def test_a_list_is_read_page_by_page_from_either_end(client, agent_id):
         client.list_keys(agent_id, prefix="episode/", after="goal")
 
 
-def test_one_line_writes_and_one_line_reads(client, agent_id):
+def test_put_and_get(client, agent_id):
     first = client.put(agent_id, "mood", {"is": "good"}, reason="sunshine")
     assert client.get(agent_id, "mood") == {"is": "good"}
     assert client.get(agent_id, "none") is None
@@ -45,7 +45,7 @@ def test_one_line_writes_and_one_line_reads(client, agent_id):
     assert (event.commit_ts, event.metadata.reason) == (first, "sunshine")
 
 
-def test_one_commit_is_taken_back_unless_somebody_built_on_it(client, agent_id):
+def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
     with client.begin_transaction() as first:
         first.write(agent_id, "kept", 1)
         first.write(agent_id, "gone", 1)
@@ -54,22 +54,22 @@ def test_one_commit_is_taken_back_unless_somebody_built_on_it(client, agent_id):
         mistake.write(agent_id, "new", 2)
         mistake.delete(agent_id, "gone")
     undone = client.revert(agent_id, mistake.commit_ts, reason="")
-    assert {key: one.value for key, one in client.snapshot(agent_id).records.items()} == {
+    assert {key: item.value for key, item in client.snapshot(agent_id).records.items()} == {
         "kept": 1,
         "gone": 1,
     }
     metadata = next(client.replay(agent_id, last=1)).metadata
     assert metadata.caused_by == (first.commit_ts, mistake.commit_ts)
     assert metadata.reason == f"revert of commit {mistake.commit_ts}"
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as raised:
         client.revert(agent_id, mistake.commit_ts)
-    assert {one.key for one in refused.value.conflicts} == {"kept", "new", "gone"}
+    assert {item.key for item in raised.value.conflicts} == {"kept", "new", "gone"}
     assert client.revert(agent_id, undone) > undone
     with pytest.raises(InvalidRequestError, match="wrote no key"):
         client.revert(f"{agent_id}-other", undone)
 
 
-def test_what_was_erased_does_not_come_back(client, agent_id):
+def test_erased_values_cannot_be_restored(client, agent_id):
     first = client.put(agent_id, "name", "Ada")
     mistake = client.put(agent_id, "name", "Eve")
     client.erase(agent_id, key="name", before=mistake, wait_s=60)
@@ -80,40 +80,40 @@ def test_what_was_erased_does_not_come_back(client, agent_id):
     assert client.get(agent_id, "name") == "Eve"
 
 
-def test_an_agent_is_made_what_it_was(client, agent_id):
+def test_rollback_restores_an_earlier_state(client, agent_id):
     first = client.put(agent_id, "plan/1", "dig")
-    then = client.put(agent_id, "mood", "calm")
+    point = client.put(agent_id, "mood", "calm")
     client.put(agent_id, "plan/1", "run")
     client.put(agent_id, "plan/2", "hide")
     client.put(agent_id, "mood", "afraid")
-    assert client.restore(agent_id, then, prefix="plan/", actor="keeper") is not None
+    assert client.restore(agent_id, point, prefix="plan/", actor="keeper") is not None
     assert client.get(agent_id, "plan/1") == "dig"
     assert first in client.explain(agent_id, "plan/1").commits
     assert client.list_keys(agent_id) == ["mood", "plan/1"]
     assert client.get(agent_id, "mood") == "afraid"
-    assert client.restore(agent_id, then, prefix="plan/") is None
+    assert client.restore(agent_id, point, prefix="plan/") is None
 
 
-def test_a_key_written_while_an_agent_is_restored_is_not_missed(client, agent_id, monkeypatch):
-    then = client.put(agent_id, "plan/1", "dig")
+def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatch):
+    point = client.put(agent_id, "plan/1", "dig")
     client.put(agent_id, "plan/1", "run")
     compare = client.diff
 
-    def written_behind_it(*arguments, **options):
-        found = compare(*arguments, **options)
+    def diff_then_write(*arguments, **options):
+        result = compare(*arguments, **options)
         client.put(agent_id, "plan/2", "hide")
-        return found
+        return result
 
-    monkeypatch.setattr(client, "diff", written_behind_it)
+    monkeypatch.setattr(client, "diff", diff_then_write)
     with pytest.raises(ConflictError, match="plan/2"):
-        client.restore(agent_id, then)
-    assert client.restore(agent_id, then, prefix="plan/1") is not None
+        client.restore(agent_id, point)
+    assert client.restore(agent_id, point, prefix="plan/1") is not None
     monkeypatch.undo()
-    client.restore(agent_id, then)
+    client.restore(agent_id, point)
     assert client.list_keys(agent_id) == ["plan/1"]
 
 
-def test_a_value_that_comes_back_ends_again(client, agent_id):
+def test_restored_value_keeps_its_ttl(client, agent_id):
     first = client.put(agent_id, "token", "abc", ttl=3)
     undone = client.revert(agent_id, client.put(agent_id, "token", "lost"))
     assert client.get_state(agent_id, "token", at=undone).value == "abc"
@@ -123,7 +123,7 @@ def test_a_value_that_comes_back_ends_again(client, agent_id):
     eventually(lambda: client.get(agent_id, "token") is None)
 
 
-def test_more_than_fits_into_one_transaction_is_refused_whole(client, agent_id):
+def test_rollback_larger_than_one_transaction_is_rejected_atomically(client, agent_id):
     before = client.put(agent_id, "first", 0)
     for begin in (0, 600):
         with client.begin_transaction() as tx:

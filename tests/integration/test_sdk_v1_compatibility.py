@@ -1,7 +1,4 @@
-"""What users of the published v1 SDK rely on holds through ours, on a real cluster.
-
-Names, parameters, results and errors are those users know; each test is one behaviour.
-"""
+"""The SDK preserves the names, parameters, results and errors of the published v1 SDK."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import inspect
 import time
 
 import pytest
+from statehouse.testing.processes import free_base_port
 
 from statehouse import (
     ReplayEvent,
@@ -49,8 +47,8 @@ class TestTheService:
         assert git_sha
 
 
-class TestNames:
-    """Positions and keywords that calls in users' code depend on."""
+class TestSignatures:
+    """User code depends on these parameter names and positions."""
 
     @pytest.mark.parametrize(
         ("function", "first_parameters"),
@@ -78,8 +76,8 @@ class TestNames:
         ids=lambda value: getattr(value, "__qualname__", ""),
     )
     def test_parameters_keep_their_order(self, function, first_parameters):
-        found = list(inspect.signature(function).parameters)
-        assert found[: len(first_parameters)] == first_parameters
+        result = list(inspect.signature(function).parameters)
+        assert result[: len(first_parameters)] == first_parameters
 
     def test_every_failure_can_be_caught_as_statehouse_error(self):
         assert issubclass(TransactionError, StatehouseError)
@@ -87,24 +85,24 @@ class TestNames:
 
 
 class TestCommits:
-    def test_a_commit_returns_a_number_that_grows(self, client, agent_id):
+    def test_commit_returns_an_increasing_integer(self, client, agent_id):
         numbers = [put(client, agent_id, "k", {"n": n}) for n in range(3)]
         assert all(type(number) is int for number in numbers)
         assert 0 < numbers[0] < numbers[1] < numbers[2]
 
-    def test_a_commit_is_read_by_whoever_reads_next(self, cluster, client, agent_id):
+    def test_commit_is_visible_through_every_node(self, cluster, client, agent_id):
         for number in range(1, 10):
             put(client, agent_id, "k", {"n": number})
             node = cluster.nodes[number % 3]
-            with Statehouse(url=node.client_address) as elsewhere:
-                assert elsewhere.get_state(agent_id, "k").value == {"n": number}
+            with Statehouse(url=node.client_address) as other_client:
+                assert other_client.get_state(agent_id, "k").value == {"n": number}
 
     def test_operations_of_a_transaction_share_its_commit_ts(self, client, agent_id):
         tx = client.begin_transaction()
         tx.write(agent_id, "a", {"n": 1})
         tx.write(agent_id, "b", {"n": 2})
         commit_ts = tx.commit()
-        assert [one.commit_ts for one in client.scan_prefix(agent_id, "")] == [commit_ts] * 2
+        assert [record.commit_ts for record in client.scan_prefix(agent_id, "")] == [commit_ts] * 2
 
     def test_a_transaction_may_span_agents(self, client, agent_id):
         tx = client.begin_transaction()
@@ -114,7 +112,7 @@ class TestCommits:
         for suffix in "ab":
             assert client.get_state(f"{agent_id}-{suffix}", "k").commit_ts == commit_ts
 
-    def test_what_is_not_committed_is_seen_by_nobody(self, client, agent_id):
+    def test_uncommitted_writes_are_invisible(self, client, agent_id):
         tx = client.begin_transaction()
         tx.write(agent_id, "k", {"n": 1})
         assert not client.get_state(agent_id, "k").exists
@@ -127,7 +125,7 @@ class TestCommits:
         assert client.begin_transaction().commit() > before
         assert len(list(client.replay(agent_id))) == 1
 
-    def test_a_finished_transaction_takes_nothing_more(self, client, agent_id):
+    def test_finished_transaction_rejects_further_calls(self, client, agent_id):
         committed, aborted = client.begin_transaction(), client.begin_transaction()
         committed.commit()
         aborted.abort()
@@ -143,7 +141,7 @@ class TestCommits:
             with pytest.raises(TransactionError):
                 call()
 
-    def test_a_late_transaction_says_that_it_expired(self, client, agent_id):
+    def test_late_commit_reports_that_it_expired(self, client, agent_id):
         def commit_late():
             tx = client.begin_transaction(timeout_ms=500)
             tx.write(agent_id, "k", {"n": 1})
@@ -155,13 +153,13 @@ class TestCommits:
         assert not client.get_state(agent_id, "k").exists
 
 
-class TestWithBlocks:
-    def test_a_clean_end_commits(self, client, agent_id):
+class TestContextManagers:
+    def test_normal_exit_commits(self, client, agent_id):
         with client.begin_transaction() as tx:
             tx.write(agent_id, "k", {"n": 1})
         assert client.get_state(agent_id, "k").exists
 
-    def test_an_exception_aborts_and_goes_on(self, client, agent_id):
+    def test_exception_aborts_and_propagates(self, client, agent_id):
         def broken():
             with client.begin_transaction() as tx:
                 tx.write(agent_id, "k", {"n": 1})
@@ -171,45 +169,50 @@ class TestWithBlocks:
             broken()
         assert not client.get_state(agent_id, "k").exists
 
-    def test_a_commit_inside_is_not_repeated(self, client, agent_id):
+    def test_explicit_commit_is_not_repeated_on_exit(self, client, agent_id):
         with client.begin_transaction() as tx:
             tx.write(agent_id, "k", {"n": 1})
             tx.commit()
         assert client.get_state(agent_id, "k").version == 1
 
-    def test_a_client_is_one_too(self, cluster):
+    def test_client_is_a_context_manager(self, cluster):
         with Statehouse(url=cluster.endpoints) as client:
             assert client.health() == "ok"
 
 
 class TestReads:
-    def test_a_written_key(self, client, agent_id):
+    def test_read_of_a_written_key(self, client, agent_id):
         commit_ts = put(client, agent_id, "k", {"fact": "Paris"})
-        found = client.get_state(agent_id=agent_id, key="k")
-        assert (found.value, found.version) == ({"fact": "Paris"}, 1)
-        assert (found.commit_ts, found.exists) == (commit_ts, True)
+        result = client.get_state(agent_id=agent_id, key="k")
+        assert (result.value, result.version) == ({"fact": "Paris"}, 1)
+        assert (result.commit_ts, result.exists) == (commit_ts, True)
 
-    def test_a_missing_key_is_no_error(self, client, agent_id):
-        found = client.get_state(agent_id, "missing")
-        assert (found.value, found.version, found.commit_ts, found.exists) == (None, 0, 0, False)
+    def test_missing_key_is_not_an_error(self, client, agent_id):
+        result = client.get_state(agent_id, "missing")
+        assert (result.value, result.version, result.commit_ts, result.exists) == (
+            None,
+            0,
+            0,
+            False,
+        )
 
-    def test_a_deleted_key_tells_its_tombstone(self, client, agent_id):
+    def test_deleted_key_returns_its_tombstone(self, client, agent_id):
         put(client, agent_id, "k", {"n": 1})
         commit_ts = delete(client, agent_id, "k")
-        found = client.get_state(agent_id, "k")
-        assert (found.value, found.version) == (None, 2)
-        assert (found.commit_ts, found.exists) == (commit_ts, False)
+        result = client.get_state(agent_id, "k")
+        assert (result.value, result.version) == (None, 2)
+        assert (result.commit_ts, result.exists) == (commit_ts, False)
 
     def test_every_version_stays_readable(self, client, agent_id):
         put(client, agent_id, "k", {"n": 1})
         put(client, agent_id, "k", {"n": 2})
         delete(client, agent_id, "k")
-        found = [client.get_state_at_version(agent_id, "k", v) for v in (1, 2, 3, 4)]
-        assert [one.value for one in found] == [{"n": 1}, {"n": 2}, None, None]
-        assert [one.version for one in found] == [1, 2, 3, 0]
-        assert [one.exists for one in found] == [True, True, False, False]
+        result = [client.get_state_at_version(agent_id, "k", v) for v in (1, 2, 3, 4)]
+        assert [record.value for record in result] == [{"n": 1}, {"n": 2}, None, None]
+        assert [record.version for record in result] == [1, 2, 3, 0]
+        assert [record.exists for record in result] == [True, True, False, False]
 
-    def test_namespaces_are_apart(self, cluster, client, agent_id):
+    def test_namespaces_are_isolated(self, cluster, client, agent_id):
         put(client, agent_id, "k", {"where": "here"})
         put(client, agent_id, "k", {"where": "there"}, namespace="there")
         assert client.get_state(agent_id, "k").value == {"where": "here"}
@@ -221,7 +224,7 @@ class TestReads:
 
 
 class TestVersions:
-    def test_they_count_each_write_and_delete_of_their_key(self, client, agent_id):
+    def test_versions_count_writes_and_deletes_per_key(self, client, agent_id):
         put(client, agent_id, "other", {"n": 0})
         put(client, agent_id, "k", {"n": 1})
         delete(client, agent_id, "k")
@@ -237,35 +240,35 @@ class TestVersions:
         assert (latest.version, latest.value) == (2, {"n": 2})
         assert (first.commit_ts, first.value) == (latest.commit_ts, {"n": 1})
 
-    def test_deleting_a_missing_key_makes_the_first(self, client, agent_id):
+    def test_deleting_a_missing_key_creates_version_1(self, client, agent_id):
         delete(client, agent_id, "k")
         assert client.get_state(agent_id, "k").version == 1
 
 
 class TestListsAndScans:
-    def test_keys_come_in_bytewise_order_without_the_deleted(self, client, agent_id):
+    def test_keys_are_in_bytewise_order_and_exclude_deleted_ones(self, client, agent_id):
         names = ["b", "a/2", "a/10", "é", "Z", "a"]
         for name in [*names, "gone"]:
             put(client, agent_id, name, {"n": 1})
         delete(client, agent_id, "gone")
         assert client.list_keys(agent_id) == sorted(names, key=str.encode)
 
-    def test_an_unknown_agent_has_none(self, client, agent_id):
+    def test_unknown_agent_has_no_keys(self, client, agent_id):
         assert client.list_keys(agent_id) == []
         assert client.scan_prefix(agent_id, "") == []
 
-    def test_a_scan_gives_records_with_their_keys(self, client, agent_id):
+    def test_scan_returns_records_with_their_keys(self, client, agent_id):
         for name in ("m:2", "m:1", "n:1", "m:3"):
             put(client, agent_id, name, {"name": name})
         delete(client, agent_id, "m:3")
-        found = client.scan_prefix(agent_id, "m:")
-        assert [(one.key, one.value) for one in found] == [
+        result = client.scan_prefix(agent_id, "m:")
+        assert [(record.key, record.value) for record in result] == [
             ("m:1", {"name": "m:1"}),
             ("m:2", {"name": "m:2"}),
         ]
         assert len(client.scan_prefix(agent_id, "")) == 3
 
-    def test_a_colon_in_a_name_is_only_a_character(self, client, agent_id):
+    def test_colon_in_a_name_is_not_a_separator(self, client, agent_id):
         put(client, agent_id, "x:k", {"whose": "mine"})
         put(client, f"{agent_id}:x", "k", {"whose": "neighbour"})
         assert client.get_state(agent_id, "x:k").value == {"whose": "mine"}
@@ -273,18 +276,20 @@ class TestListsAndScans:
 
 
 class TestReplay:
-    def test_it_tells_each_transaction_once_in_order(self, client, agent_id):
+    def test_replay_yields_each_transaction_once_in_order(self, client, agent_id):
         with client.begin_transaction() as tx:
             tx.write(agent_id, "b", {"n": 1})
             tx.write(agent_id, "a", {"n": 2})
         second = delete(client, agent_id, "a")
         events = list(client.replay(agent_id))
         assert [event.commit_ts for event in events] == [tx.commit_ts, second]
-        told = [[(op.key, op.value, op.version) for op in event.operations] for event in events]
-        assert told == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1)], [("a", None, 2)]]
+        operations = [
+            [(op.key, op.value, op.version) for op in event.operations] for event in events
+        ]
+        assert operations == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1)], [("a", None, 2)]]
         assert len({event.txn_id for event in events}) == 2
 
-    def test_its_bounds_are_inclusive(self, client, agent_id):
+    def test_bounds_are_inclusive(self, client, agent_id):
         first, second, third = (put(client, agent_id, "k", {"n": n}) for n in range(3))
 
         def between(**bounds):
@@ -301,7 +306,7 @@ class TestReplay:
         assert event.operations[0].value == {}
         assert client.get_state(agent_id, "k").exists
 
-    def test_it_shows_only_the_operations_of_its_agent(self, client, agent_id):
+    def test_replay_shows_only_the_agents_operations(self, client, agent_id):
         with client.begin_transaction() as tx:
             tx.write(agent_id, "mine", {"n": 1})
             tx.write(f"{agent_id}-second", "theirs", {"n": 2})
@@ -311,17 +316,17 @@ class TestReplay:
     def test_an_unknown_agent_has_no_history(self, client, agent_id):
         assert list(client.replay(agent_id)) == []
 
-    def test_an_event_becomes_a_dictionary(self, client, agent_id):
+    def test_event_converts_to_a_dict(self, client, agent_id):
         commit_ts = put(client, agent_id, "k", {"n": 1})
         (event,) = client.replay_events(agent_id)
-        told = event.to_dict()
-        assert told["commit_ts"] == commit_ts
-        assert told["txn_id"] == event.txn_id
-        assert (told["namespace"], told["agent_id"]) == ("default", agent_id)
-        (operation,) = told["operations"]
+        document = event.to_dict()
+        assert document["commit_ts"] == commit_ts
+        assert document["txn_id"] == event.txn_id
+        assert (document["namespace"], document["agent_id"]) == ("default", agent_id)
+        (operation,) = document["operations"]
         assert (operation["key"], operation["value"], operation["version"]) == ("k", {"n": 1}, 1)
 
-    def test_it_reads_as_lines_one_an_operation(self, client, agent_id):
+    def test_replay_pretty_yields_one_line_per_operation(self, client, agent_id):
         with client.begin_transaction() as tx:
             tx.write(agent_id, "note/1", {"n": 1})
             tx.delete(agent_id, "k")
@@ -342,19 +347,19 @@ class TestValues:
             {},
         ],
     )
-    def test_what_was_written_is_read_exactly(self, client, agent_id, value):
+    def test_values_round_trip_exactly(self, client, agent_id, value):
         put(client, agent_id, "k", value)
-        found = client.get_state(agent_id, "k").value
-        assert found == value
-        # Equality alone would take 1 for 1.0 and for True.
-        assert repr(found) == repr(value)
+        result = client.get_state(agent_id, "k").value
+        assert result == value
+        # Equality alone would not distinguish 1 from 1.0 and True.
+        assert repr(result) == repr(value)
 
     def test_a_write_replaces_and_does_not_merge(self, client, agent_id):
         put(client, agent_id, "k", {"a": 1, "b": 2})
         put(client, agent_id, "k", {"b": 3})
         assert client.get_state(agent_id, "k").value == {"b": 3}
 
-    def test_what_cannot_be_stored_is_an_error_of_ours(self, client, agent_id):
+    def test_unserializable_value_raises_statehouse_error(self, client, agent_id):
         tx = client.begin_transaction()
         with pytest.raises(StatehouseError):
             tx.write(agent_id, "k", {"set": {1, 2}})
@@ -363,7 +368,9 @@ class TestValues:
 
 
 class TestErrors:
-    def test_a_dead_server_is_an_error_of_ours_for_every_call(self, free_address, agent_id):
+    def test_unreachable_server_raises_statehouse_error_for_every_call(
+        self, free_address, agent_id
+    ):
         with Statehouse(url=free_address, timeout=0.5) as client:
             with pytest.raises(StatehouseError):
                 client.health()
@@ -374,13 +381,11 @@ class TestErrors:
             with pytest.raises(StatehouseError):
                 put(client, agent_id, "k", {})
 
-    def test_a_refused_name_is_an_error_of_ours(self, client):
+    def test_invalid_name_raises_statehouse_error(self, client):
         with pytest.raises(StatehouseError):
             client.list_keys("x" * 5000)
 
 
 @pytest.fixture
 def free_address():
-    from statehouse.testing.processes import free_base_port
-
     return f"127.0.0.1:{free_base_port(1)}"

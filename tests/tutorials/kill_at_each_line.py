@@ -1,9 +1,9 @@
-"""Runs a script again and again, each time killed a line later, and each time once more to its end.
+"""Kills a script at each line in turn, and reruns it to completion after every kill.
 
-`killed_everywhere.py SCRIPT NAMESPACE`: the N-th time it runs in namespace NAMESPACE-N, and is
-killed by SIGKILL when it is about to execute its N-th line. Lines by which the SDK hands a call to
-its stream and waits for the answer count too: there the request may have arrived, and nobody here
-knows. It ends when the script ends unkilled, and prints how many times it was killed.
+Usage: `kill_at_each_line.py SCRIPT NAMESPACE`. Run N uses the namespace NAMESPACE-N and gets
+SIGKILL just before its Nth executed line. Lines of the SDK that send a call and wait for its
+response count too, because there the outcome is unknown. Stops at the first run that completes
+before being killed, and prints the number of kills.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import count
 from types import FrameType
 from typing import Any
 
-# Imported once, before the first fork; each run makes its own client.
+# Import once, before forking; each run creates its own client.
 import statehouse._sync.client
 import statehouse._transport.blocking_exchange
 
@@ -24,19 +24,19 @@ import statehouse._transport.blocking_exchange
 def main(script: str, namespace: str) -> None:
     for number in count(1):
         os.environ["STATEHOUSE_NAMESPACE"] = f"{namespace}-{number}"
-        ended = _in_a_child(script, number)
-        if ended != -signal.SIGKILL:
+        code = _run_in_child(script, number)
+        if code != -signal.SIGKILL:
             break
-        ended = _in_a_child(script, 0)
-        if ended:
+        code = _run_in_child(script, 0)
+        if code:
             break
-    if ended:
-        sys.exit(f"line {number}: it ended with {ended}")
+    if code:
+        sys.exit(f"line {number}: the script exited with {code}")
     print(number - 1)
 
 
-def _in_a_child(script: str, lines: int) -> int:
-    """The exit code of the script, or minus the signal that ended it; `lines` 0: not killed."""
+def _run_in_child(script: str, lines: int) -> int:
+    """Run the script and kill it after `lines` lines (0: never); return its exit code."""
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
@@ -50,7 +50,7 @@ def _in_a_child(script: str, lines: int) -> int:
 
 
 def _kill_at(lines: int, script: str) -> None:
-    left = lines
+    remaining = lines
     calling = statehouse._transport.blocking_exchange.Exchange.call.__code__
 
     def enter(frame: FrameType, _event: str, _argument: Any) -> Any:
@@ -58,10 +58,10 @@ def _kill_at(lines: int, script: str) -> None:
         return at_line if code is calling or code.co_filename == script else None
 
     def at_line(_frame: FrameType, event: str, _argument: Any) -> Any:
-        nonlocal left
+        nonlocal remaining
         if event == "line":
-            left -= 1
-            if not left:
+            remaining -= 1
+            if not remaining:
                 os.kill(os.getpid(), signal.SIGKILL)
         return at_line
 
