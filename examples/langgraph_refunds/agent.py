@@ -56,8 +56,8 @@ class Desk:
         thread = _thread(config)
 
         def pay_once(tx: Transaction) -> None:
-            approval = tx.get(thread, "approval").value
-            if approval == "yes" and not tx.get(thread, "payment").exists:
+            approval = tx.get(thread, "approval")
+            if approval == "yes" and not tx.get_state(thread, "payment").exists:
                 tx.write(thread, "payment", case["refund"])
 
         self.client.transact(pay_once, actor=ACTOR, reason="approved")
@@ -69,7 +69,7 @@ class Desk:
     def decide(self, thread: str, answer: str, person: str) -> None:
         """Keeps who decided what, and on which proposal."""
         with self.client.begin_transaction(actor=person, reason=f"said {answer}") as tx:
-            tx.get(thread, "proposal")
+            tx.get_state(thread, "proposal")
             tx.write(thread, "approval", answer)
 
 

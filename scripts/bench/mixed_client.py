@@ -140,7 +140,7 @@ async def _repeat(address: str, load: Load, window: Window) -> None:
 async def _watch(address: str, load: Load, window: Window) -> None:
     """Watch the namespace on one stream per caller and count all messages."""
     async with AsyncStatehouse(address) as client:
-        status = await client.cluster_status()
+        status = await client.cluster.status()
     request = state_pb2.ReplayRequest(follow=True, namespace="default")
     request.start.commit_ts = status.commit_ts
 

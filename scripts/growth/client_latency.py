@@ -29,7 +29,7 @@ def measure(address: str) -> Latencies:
     """Measure the node at `address`, whose store was populated by scripts.growth."""
     with Statehouse(address, namespace="default", timeout=30) as client:
         writer, rng = Writer(seed=4), random.Random(4)
-        newest = client.cluster_status().commit_ts
+        newest = client.cluster.status().commit_ts
 
         def commit() -> None:
             tx = client.begin_transaction()

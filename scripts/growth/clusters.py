@@ -71,17 +71,17 @@ def join(cluster: LocalCluster, number: int) -> Join:
     """Adds a node to a running cluster."""
     address = cluster.join(number)
     with Statehouse(cluster.node(1).client_address, timeout=30) as client:
-        before = client.cluster_status().term
+        before = client.cluster.status().term
         probe = _LatencyProbe(client)
         probe.start()
         began, snapshot_s = time.monotonic(), 0.0
         total_bytes = 0
-        for step in client.add_member(address):
+        for step in client.cluster.add_member(address):
             total_bytes = max(total_bytes, step.bytes_total)
             if step.phase == "snapshot":
                 snapshot_s = time.monotonic() - began
         silence_s = probe.stop()
-        terms = client.cluster_status().term - before
+        terms = client.cluster.status().term - before
     total_bytes = total_bytes or tree_bytes(cluster.node(number).data / "state")
     return Join(total_bytes / 1e6, snapshot_s, silence_s, terms)
 

@@ -11,6 +11,7 @@ import math
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -66,7 +67,7 @@ class ClientConfig:
 def resolve(
     url: str | Sequence[str] | None,
     namespace: str | None,
-    timeout: float | None,
+    timeout: float | timedelta | None,
     environment: Mapping[str, str],
     credentials: str | PathLike[str] | None = None,
     tracing: bool | None = None,
@@ -181,11 +182,11 @@ def _endpoint(text: str) -> str:
     return f"{host}:{port}"
 
 
-def _timeout_s(argument: float | None, setting: str | None) -> float:
+def _timeout_s(argument: float | timedelta | None, setting: str | None) -> float:
     source = "timeout" if argument is not None or not setting else "STATEHOUSE_TIMEOUT"
     given = argument if argument is not None else setting or DEFAULT_TIMEOUT_S
     try:
-        timeout_s = float(given)
+        timeout_s = given.total_seconds() if isinstance(given, timedelta) else float(given)
     except (TypeError, ValueError, OverflowError):
         timeout_s = math.nan
     if not (math.isfinite(timeout_s) and timeout_s > 0):

@@ -76,7 +76,7 @@ class StaleOwnerError(TransactionError):
     """Somebody else has claimed the agent, or your claim has ended; nothing was written."""
 
 
-class NotANumberError(TransactionError):
+class NotAnIntegerError(TransactionError):
     """A sum needs whole numbers of 64 bits; nothing was written.
 
     ``kind``: the JSON type of what the key holds, or "bytes"; "integer" where it, or the sum, is
@@ -180,12 +180,8 @@ class TooLargeError(InvalidRequestError):
         return cls(text, limit_name, maximum, actual)
 
 
-class FuturePointError(InvalidRequestError):
-    """The point in history lies after everything that is committed."""
-
-
-class BeforeBeginningError(InvalidRequestError):
-    """The moment lies before the first commit; the text says when history begins."""
+class PointOutOfRangeError(InvalidRequestError):
+    """The point is after the latest commit, or is a time before the first one."""
 
 
 class TrimmedError(InvalidRequestError):
@@ -327,21 +323,17 @@ class ForkedProcessError(StatehouseError):
 
 
 class PermissionDeniedError(StatehouseError):
-    """The server does not let this client do that."""
-
-
-class NotAuthenticatedError(PermissionDeniedError):
-    """The cluster does not know the client's token: it is wrong, has ended, or was revoked."""
-
-
-class NotPermittedError(PermissionDeniedError):
-    """The user lacks a right: may not do `verb` with `scope`, as in ``write default/agent``."""
+    """`user` lacks the permission `verb` on `scope`, such as ``write default/agent``."""
 
     def __init__(self, message: str = "", user: str = "", verb: str = "", scope: str = "") -> None:
         super().__init__(message)
         self.user = user
         self.verb = verb
         self.scope = scope
+
+
+class NotAuthenticatedError(PermissionDeniedError):
+    """The cluster does not know the client's token: it is wrong, has ended, or was revoked."""
 
 
 class ProtocolError(StatehouseError):

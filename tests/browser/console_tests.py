@@ -24,7 +24,7 @@ def walker(client, agent_id):
     """An agent of 30 commits: a step each, and a tally that it had read."""
 
     def step(tx, number):
-        tally = tx.get(agent_id, "tally").value or {"steps": 0}
+        tally = tx.get(agent_id, "tally") or {"steps": 0}
         tx.write(agent_id, "tally", {"steps": tally["steps"] + 1})
         tx.write(agent_id, f"step/{number % 7}", {"number": number})
 
@@ -125,7 +125,7 @@ def test_keys_alone_reach_all_and_keep_their_place(visit, client, walker):
     page.keyboard.type("by keys")
     page.keyboard.press("Enter")
     expect(page.locator(".flag.label")).to_contain_text("found")
-    assert [label.name for label in client.labels(walker)] == ["found"]
+    assert [label.name for label in client.list_labels(walker)] == ["found"]
 
 
 def test_the_wheel_zooms_in_and_a_link_leads_out(visit, walker):
@@ -238,8 +238,8 @@ def test_a_wrong_decision_is_found_and_mended_by_clicks(visit, client, agent_id)
     """The tutorial `docs/tutorials/3-wrong-decision.md`."""
 
     def decide(tx, agent):
-        amount = tx.get(agent, "request/7").value["amount"]
-        limit = tx.get(agent, "policy").value["limit"]
+        amount = tx.get(agent, "request/7")["amount"]
+        limit = tx.get(agent, "policy")["limit"]
         tx.write(agent, "decision/7", {"refund": amount <= limit, "limit": limit})
 
     shop, retry = agent_id, f"{agent_id}-retry"

@@ -235,7 +235,7 @@ class Client:
         told: list[StateResult] = []
 
         def ask() -> list[StateResult]:
-            told.append(tx.get(agent, key))
+            told.append(tx.get_state(agent, key))
             return told
 
         self._get([_flat(agent, key)], ask, at=at, stale=at is not None)

@@ -243,7 +243,7 @@ class Cluster:
             return None
         with Statehouse(node.client_address, timeout=ASK_TIMEOUT_S) as client:
             try:
-                return client.cluster_status(node.client_address)
+                return client.cluster.status(node.client_address)
             except StatehouseError:
                 return None
 

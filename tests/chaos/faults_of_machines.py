@@ -140,7 +140,7 @@ def give_lead(cluster: Cluster, node: Node) -> None:
     with Statehouse(cluster.endpoints, timeout=5.0) as client:
         try:
             if cluster.wait_leader() is not node:
-                client.transfer_leadership(node.name)
+                client.cluster.transfer_leadership(node.name)
         except StatehouseError:
             return
 

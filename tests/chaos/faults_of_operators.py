@@ -123,7 +123,7 @@ def add(cluster: Cluster, node: Node) -> None:
     cluster.wait_until(lambda: cluster.status(node) is not None, otherwise, CHANGE_TIMEOUT_S)
 
     def ask(client: Statehouse) -> None:
-        for _ in client.add_member(node.peer_address):
+        for _ in client.cluster.add_member(node.peer_address):
             pass
 
     cluster.wait_until(
@@ -136,7 +136,7 @@ def add(cluster: Cluster, node: Node) -> None:
 def remove(cluster: Cluster, node: Node) -> None:
     """Removes a member; asks again until the cluster says that it is none."""
     cluster.wait_until(
-        lambda: _changed(cluster, node, lambda c: c.remove_member(node.name), wanted=False),
+        lambda: _changed(cluster, node, lambda c: c.cluster.remove_member(node.name), wanted=False),
         f"{node.name} was not removed",
         CHANGE_TIMEOUT_S,
     )

@@ -55,7 +55,7 @@ def test_erasure_needs_less_space_than_the_agent_takes(tmp_path):
             client.put("support", f"ticket/{random.randrange(10**6)}", random.randbytes(500_000))
         fill(disk / "filler", shutil.disk_usage(disk).free - 110 * MIB)
         assert files_with(disk, secret[16:48])
-        assert client.erase("support", everything=True, reason="asked", wait_s=60).waiting == ()
+        assert client.erase("support", everything=True, reason="asked", timeout=60).waiting == ()
         assert files_with(disk, secret[16:48]) == []
         eventually(lambda: accepts(client, "later", 1))
 

@@ -55,20 +55,20 @@ def _write_forks(client):
         tx.write("scout", "goal", {"find": "water"})
         tx.write("scout", "note", b"\x00raw bytes")
         tx.append("scout", "diary/", "a fox")
-        tx.add("scout", "steps", 250)
+        tx.increment("scout", "steps", 250)
         tx.label("scout", "start")
-    client.transact(lambda tx: tx.write("scout", "route", tx.get("scout", "goal").value["find"]))
+    client.transact(lambda tx: tx.write("scout", "route", tx.get("scout", "goal")["find"]))
     client.fork("scout", "scout-east")
     client.put("scout-east", "goal", {"find": "shade"})
     client.delete("scout-east", "note")
     client.fork("scout-east", "scout-west")
-    client.add("scout", "steps", 50)
+    client.increment("scout", "steps", 50)
     client.merge("scout-east", "scout")
     client.put("scout", "goal", {"find": "food"})
     client.put("scout-east", "camp", "east")
     client.revert("scout-west", client.put("scout-west", "goal", "a mistake"))
     client.put("scout-west", "steps", 0)
-    client.restore("scout-west", "start", prefix="steps")
+    client.rollback("scout-west", "start", prefix="steps")
     with client.subscribe("mailer", "scout", start=0) as subscription:
         subscription.ack(next(iter(subscription)))
 
@@ -119,8 +119,10 @@ def answers(client, last):
     results["cluster"] = {
         "chain hash": client.head(last).chain_hash.hex(),
         "agents": client.list_agents(),
-        "rules": [[rule.agents, rule.keys, rule.versions] for rule in client.retention()],
-        "cursors": [[cursor.name, cursor.position] for cursor in client.cursors()],
+        "rules": [
+            [rule.agents, rule.keys, rule.versions] for rule in client.list_retention_rules()
+        ],
+        "cursors": [[cursor.name, cursor.position] for cursor in client.list_cursors()],
         "unknown effects": [effect.name for effect in client.unknown_effects("billing")],
         "explain": list(client.explain("scout", "route").commits),
     }
@@ -146,7 +148,7 @@ def _agent_answers(client, agent, last):
             + [[op.key, op.version, op.value, op.erased] for op in event.operations if not op.mark]
             for event in client.replay(agent)
         ],
-        "labels": {label.name: label.commit_ts for label in client.labels(agent)},
+        "labels": {label.name: label.commit_ts for label in client.list_labels(agent)},
         "ancestry": [[fork.parent_id, fork.commit_ts] for fork in lineage.ancestry],
         "forks": [fork.agent_id for fork in lineage.forks],
     }

@@ -23,7 +23,7 @@ def test_old_data_gives_the_same_answers_and_accepts_writes(source, tmp_path):
             node.restore("node.backup", "restored", "--no-erasures")
         node.start()
         with Statehouse(node.url) as client:
-            eventually(lambda: client.cluster_status().level == FEATURE_LEVEL)
+            eventually(lambda: client.cluster.status().level == FEATURE_LEVEL)
             assert answers(client, EXPECTED["last"]) == EXPECTED["answers"]
             assert_verifies(client)
             continue_forks(client)
@@ -47,7 +47,7 @@ def continue_forks(client):
     # The old merge is the base: the goal that it brought over is neither copied nor a conflict.
     merge = client.merge("scout-east", "scout")
     assert [(written.key, written.value) for written in merge.written] == [("camp", "east")]
-    assert client.add("scout", "steps", 1) == 301
+    assert client.increment("scout", "steps", 1) == 301
     client.fork("sensor", "sensor-copy", "calibrated")
     assert client.get("sensor-copy", "reading") == 2
 
@@ -60,7 +60,7 @@ def continue_generations(client):
         tx.write("closed", "note", "new", if_absent=True)
     assert tx.results[1] is True
     assert tx.versions[0] == old.version + 1
-    assert client.erase("desk", key="note", wait_s=60).waiting == ()
+    assert client.erase("desk", key="note", timeout=60).waiting == ()
     assert [version.value for version in client.history("desk", "note") if version.exists] == []
     assert client.get("desk-copy", "note") is None
     assert client.get("desk-copy", "goal") == "only in the first generation"
@@ -76,7 +76,7 @@ def continue_effects(client):
         client.effect("billing", "run-1", "refund", repeated)
     with pytest.raises(EffectUnknownError):
         client.effect("billing", "run-1", "mail", repeated)
-    client.end_effect("billing", *client.unknown_effects("billing"), result="sent")
+    client.resolve_effect("billing", *client.unknown_effects("billing"), result="sent")
     assert client.effect("billing", "run-1", "mail", repeated) == "sent"
     with client.lease("billing", "printer") as lease:
         assert list(lease.token) > client.get("billing", "token")

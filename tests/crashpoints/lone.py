@@ -94,7 +94,7 @@ class Lone:
                     contextlib.suppress(StatehouseError),
                     Statehouse(self._address, timeout=ASK_TIMEOUT_S) as client,
                 ):
-                    if client.cluster_status(self._address).role == "leader":
+                    if client.cluster.status(self._address).role == "leader":
                         return True
             time.sleep(POLL_INTERVAL_S)
         return False

@@ -234,7 +234,7 @@ async def test_fork_and_restore_read_as_written(client, kind):
     await fork.add("y")
     assert await fork.read() == ["a", LARGE, "y"]
     assert await original.read() == ["a", LARGE, "x"]
-    await client.restore(original.agent_id, second)
+    await client.rollback(original.agent_id, second)
     await original.add("z")
     assert await original.read() == ["a", LARGE, "z"]
 
@@ -247,11 +247,11 @@ async def test_operations_that_would_mix_conversations_are_rejected(client, kind
     await fork.add("c")
     (last,) = await written(original, "d")
     with pytest.raises(ManagedKeyError, match="fork or restore"):
-        await client.merge(fork.agent_id, original.agent_id, choose="source")
+        await client.merge(fork.agent_id, original.agent_id, strategy="source")
     with pytest.raises(ManagedKeyError):
         await client.revert(original.agent_id, second)
     with pytest.raises(ManagedKeyError):
-        await client.restore(original.agent_id, first, prefix=kind.items)
+        await client.rollback(original.agent_id, first, prefix=kind.items)
     assert [event async for event in client.replay(original.agent_id, last)][1:] == []
     assert await original.read() == ["a", "b", "d"]
 
@@ -298,7 +298,7 @@ async def test_reads_need_no_version_that_retention_may_trim(client, kind):
     driver = kind(client, "s")
     await written(driver, "a", LARGE, "x")
     for row in await client.scan_prefix(driver.agent_id, ""):
-        await client.erase(driver.agent_id, key=row.key, before=row.commit_ts, wait_s=0)
+        await client.erase(driver.agent_id, key=row.key, before=row.commit_ts, timeout=0)
     assert await driver.read() == ["a", LARGE, "x"]
 
 
@@ -307,7 +307,7 @@ async def test_an_erased_part_is_a_typed_error(client, kind):
     driver = kind(client, "s")
     await written(driver, "a", LARGE)
     (_, part, *_) = await client.list_keys(driver.agent_id, prefix="part/")
-    await client.erase(driver.agent_id, key=part, wait_s=0)
+    await client.erase(driver.agent_id, key=part, timeout=0)
     with pytest.raises(LostValueError):
         await driver.read()
 
@@ -319,7 +319,7 @@ async def test_an_erased_message_is_left_out_or_a_typed_error(client, kind, eras
     await written(driver, "a", "b", "c")
     rows = await client.scan_prefix(driver.agent_id, kind.items)
     (key,) = [row.key for row in rows if f"'{erased}'" in str(row.value)]
-    await client.erase(driver.agent_id, key=key, wait_s=0)
+    await client.erase(driver.agent_id, key=key, timeout=0)
     if kind is Pydantic:
         with pytest.raises(LostValueError):
             await driver.read()

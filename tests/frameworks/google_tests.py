@@ -147,7 +147,7 @@ def test_a_session_is_stale_after_a_restore_or_after_its_id_was_reused(statehous
         session = await service.create_session(**NAMES)
         created = statehouse.as_of(None).commit_ts
         await service.append_event(session, Event(author="user"))
-        statehouse.restore("google-adk/shop/ada/s", created)
+        statehouse.rollback("google-adk/shop/ada/s", created)
         with pytest.raises(StaleSessionError):
             await service.append_event(session, Event(author="user"))
         session = await service.get_session(**NAMES)
@@ -174,7 +174,7 @@ def test_an_append_whose_response_was_lost_can_be_repeated(statehouse):
 def test_a_new_session_does_not_adopt_the_events_of_a_partly_erased_one(statehouse):
     async def check(service):
         await service.append_event(await service.create_session(**NAMES), Event(author="user"))
-        statehouse.erase("google-adk/shop/ada/s", key="session", wait_s=0)
+        statehouse.erase("google-adk/shop/ada/s", key="session", timeout=0)
         assert await service.get_session(**NAMES) is None
         with pytest.raises(AlreadyExistsError, match="partly erased"):
             await service.create_session(**NAMES)

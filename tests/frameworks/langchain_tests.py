@@ -190,7 +190,7 @@ def test_newer_values_survive_an_erasure_of_older_ones(statehouse):
         store.mset([("old", b"1")])
         store.mset([("new", b"2")])
         before = statehouse.as_of(None).commit_ts
-        statehouse.erase("langchain/store", everything=True, before=before, wait_s=0)
+        statehouse.erase("langchain/store", everything=True, before=before, timeout=0)
         assert (store.mget(["old", "new"]), list(store.yield_keys())) == ([None, b"2"], ["new"])
         store.mset([("newer", b"3")])
         assert store.mget(["new", "newer"]) == [b"2", b"3"]

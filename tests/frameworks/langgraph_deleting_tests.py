@@ -62,8 +62,8 @@ def test_generic_operations_are_rejected_for_real_threads(client, saver):
         app.invoke({"log": ["b"]}, config)
     before, late = list(saver.list(THREAD)), client.head().commit_ts
     for operation in (
-        lambda: client.merge("copy", "t", choose="target"),
-        lambda: client.restore("t", early),
+        lambda: client.merge("copy", "t", strategy="target"),
+        lambda: client.rollback("t", early),
         lambda: client.revert("t", late),
     ):
         with pytest.raises(ManagedKeyError):
@@ -149,7 +149,7 @@ def test_erasing_any_one_key_gives_the_same_state_or_a_typed_error(client, saver
     for number, key in enumerate(client.list_keys("t")):
         saver.copy_thread("t", str(number))
         try:
-            client.erase(str(number), key=key, wait_s=0)
+            client.erase(str(number), key=key, timeout=0)
             assert app.get_state({"configurable": {"thread_id": number}}).values == expected, key
         except (LostValueError, ManagedKeyError):
             lost += 1
@@ -275,7 +275,7 @@ def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
 
 def test_a_lost_value_stays_lost_when_its_checkpoint_is_rewritten(client, erasing):
     put_draft(erasing, put_draft(erasing, THREAD, "old"), "new")
-    client.erase("t", prefix="langgraph/channel//title/", wait_s=0)
+    client.erase("t", prefix="langgraph/channel//title/", timeout=0)
     erasing.prune(["t"])
     with pytest.raises(LostValueError, match="channel title"):
         erasing.get_tuple(THREAD)

@@ -30,6 +30,8 @@ class BlockingAdapter:
         self._lock = threading.Lock()
         self._ended = False
         self._thread.start()
+        self.auth = _Handle(self._client.auth, self._wait)
+        self.cluster = _Handle(self._client.cluster, self._wait)
 
     def __getattr__(self, name):
         return _blocking(getattr(self._client, name), self._wait)
@@ -93,7 +95,7 @@ class _Transaction:
 
 
 class _Handle:
-    """The blocking interface of an AsyncAsOf or AsyncSubscription."""
+    """The blocking interface of an object that belongs to the async client."""
 
     def __init__(self, inner, wait):
         self._inner = inner

@@ -17,12 +17,14 @@ TIMEOUT_S = 120.0
 def add(client: Statehouse, peer_address: str) -> None:
     """Add the joining node at this address. Always retries once, which tests idempotence."""
     done = f"at {peer_address} belongs to this cluster already"
-    _repeat(lambda: list(client.add_member(peer_address)), done, f"the node {done}")
+    _repeat(lambda: list(client.cluster.add_member(peer_address)), done, f"the node {done}")
 
 
 def remove(client: Statehouse, name: str) -> None:
     """Remove a member, which may be the leader."""
-    _repeat(lambda: client.remove_member(name), f"no member named {name}", f"{name} removed")
+    _repeat(
+        lambda: client.cluster.remove_member(name), f"no member named {name}", f"{name} removed"
+    )
 
 
 def transfer_leadership(client: Statehouse, name: str = "") -> None:
@@ -30,10 +32,10 @@ def transfer_leadership(client: Statehouse, name: str = "") -> None:
 
     def leads() -> bool:
         try:
-            client.transfer_leadership(name or None)
+            client.cluster.transfer_leadership(name or None)
         except StatehouseError as error:
             raise AssertionError(str(error)) from None
-        return not name or client.cluster_status().leader_name == name
+        return not name or client.cluster.status().leader_name == name
 
     eventually(leads, timeout_s=TIMEOUT_S, what=f"{name or 'another member'} leads")
 

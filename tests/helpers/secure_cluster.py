@@ -116,23 +116,23 @@ class SecureCluster:
         """Create a user with these permissions and write its credentials file; return the token."""
         with self.client() as admin:
             if grants:
-                admin.set_role(f"of-{name}", grants)
+                admin.auth.set_role(f"of-{name}", grants)
                 roles = [*roles, f"of-{name}"]
-            admin.set_user(name, roles)
-            token = admin.new_token(name)
-            (self.folder / f"secure/{name}.toml").write_text(admin.credentials_with(token))
+            admin.auth.set_user(name, roles)
+            token = admin.auth.create_token(name)
+            (self.folder / f"secure/{name}.toml").write_text(admin.auth.export_credentials(token))
             self.wait_for(admin, admin.head().commit_ts)
         return token
 
     def wait_for(self, admin, commit_ts):
         """Wait until every node has applied the commit; lagging nodes use old permissions."""
         for node in self.nodes:
-            status = partial(admin.cluster_status, node.client_address)
+            status = partial(admin.cluster.status, node.client_address)
             eventually(lambda status=status: status().commit_ts >= commit_ts)
 
 
 def _is_ready(client, clients):
     try:
-        return client.access().users or clients == "certificates"
+        return client.auth.describe().users or clients == "certificates"
     except StatehouseError:
         return False

@@ -15,7 +15,7 @@ import pytest
 from statehouse._transport import channel
 from statehouse.cli.main import run
 from statehouse.formatting import format_ts
-from statehouse.models.events import CursorMark, LabelMark
+from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
@@ -23,8 +23,8 @@ from statehouse import (
     Grant,
     InvalidRequestError,
     NotAuthenticatedError,
-    NotPermittedError,
     OverloadedError,
+    PermissionDeniedError,
     Quota,
     Statehouse,
     StatehouseError,
@@ -58,7 +58,7 @@ def denied(call, *arguments, **options):
     if isinstance(error, TransactionError):
         # Aborted, or in doubt if an earlier attempt got no response.
         error = error.cause
-    assert isinstance(error, NotPermittedError)
+    assert isinstance(error, PermissionDeniedError)
     return f"{error.user} {error.verb} {error.scope}"
 
 
@@ -72,8 +72,8 @@ def test_erasure_reports_and_erases_only_permitted_agents(secure):
             admin.fork("own", fork, namespace="gdpr")
             admin.put(fork, "phone", "555-0199", namespace="gdpr")
             admin.remove_agent(fork, namespace="gdpr")
-        assert eraser.list_agents("gdpr", removed=True) == ["own-copy", "seen"]
-        options = {"everything": True, "forks": True, "namespace": "gdpr", "wait_s": 0}
+        assert eraser.list_agents(namespace="gdpr", removed=True) == ["own-copy", "seen"]
+        options = {"everything": True, "forks": True, "namespace": "gdpr", "timeout": 0}
         erased = eraser.erase("own", **options)
         assert [fork.agent for fork in erased.forks] == ["own-copy"]
         assert ([copy.agent for copy in erased.remaining], erased.incomplete) == (["seen"], True)
@@ -89,7 +89,7 @@ def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
         for parent, fork in (("own", "foreign"), ("foreign", "own-copy")):
             admin.fork(parent, fork, namespace="plan")
             admin.put(fork, "phone", "555-0100", namespace="plan")
-        erase = partial(planner.erase, everything=True, forks=True, namespace="plan", wait_s=0)
+        erase = partial(planner.erase, everything=True, forks=True, namespace="plan", timeout=0)
         assert denied(erase, "foreign") == "planner erase plan/foreign"
         assert admin.get("own-copy", "phone", namespace="plan") == "555-0100"
         for erased in (erase("own", dry_run=True), erase("own")):
@@ -122,14 +122,14 @@ def test_roles_limit_reads_and_writes(secure):
         assert clerk.list_keys("bill-1") == ["total"]
         assert admin.get("bob", "secret") == 1
         assert [event.user for event in admin.replay("bill-1")] == ["clerk"]
-        assert clerk.check_access("write", "bill-1", user="clerk").allowed
-        assert denied(clerk.check_access, "write", "bill-1", user="admin") == "clerk admin *"
+        assert clerk.auth.check_access("write", "bill-1", user="clerk").allowed
+        assert denied(clerk.auth.check_access, "write", "bill-1", user="admin") == "clerk admin *"
 
 
 def test_data_of_other_users_is_hidden(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         with admin.begin_transaction(reason="private") as tx:
-            tx.write("bill-2", "from", tx.get("bob", "secret").value)
+            tx.write("bill-2", "from", tx.get("bob", "secret"))
             tx.write("bob", "told", "bill-2")
         conditional = clerk.begin_transaction()
         conditional.write("bill-2", "k", 1)
@@ -141,8 +141,8 @@ def test_data_of_other_users_is_hidden(secure):
         assert denied(clerk.remove_agent, "bill-2") == "clerk erase default/bill-2"
         assert denied(lambda: list(clerk.replay())) == "clerk read default/*"
         assert denied(clerk.set_retention, versions=1) == "clerk admin default/*"
-        assert denied(clerk.transfer_leadership) == "clerk operate *"
-        assert denied(clerk.set_user, "clerk", ["admin"]) == "clerk admin *"
+        assert denied(clerk.cluster.transfer_leadership) == "clerk operate *"
+        assert denied(clerk.auth.set_user, "clerk", ["admin"]) == "clerk admin *"
         assert set(admin.list_agents()) > set(clerk.list_agents()) >= {"bill-2"}
         assert all(agent.startswith("bill-") for agent in clerk.list_agents())
         admin.put("bob", "secret", 1, namespace="private")
@@ -164,7 +164,7 @@ def test_merge_carries_over_only_existing_merge_labels(secure):
         # A forged merge label would pin the hidden agent's history despite retention rules.
         for extra in ({}, {"merge.source": "bill-6", "merge.source_ts": str(last)}):
             tx = clerk.begin_transaction(extra=extra)
-            tx._mark("bill-6", LabelMark("merged/hidden", last))
+            tx._mark("bill-6", LabelChange("merged/hidden", last))
             assert denied(tx.commit) == "clerk read default/hidden"
         clerk.merge("bill-7", "bill-6")
         assert clerk.get("bill-6", "k") == 2
@@ -177,7 +177,7 @@ def test_user_cannot_move_another_users_cursor(secure):
         clerk.subscribe("clerks", "bill-4", start=0).ack(last)
         stolen = reader.subscribe("clerks", "bill-4")
         assert denied(stolen.ack, reader.head().commit_ts) == "reader write default/*"
-        (cursor,) = reader.cursors()
+        (cursor,) = reader.list_cursors()
         assert cursor.position == last
 
 
@@ -191,10 +191,10 @@ def test_restricted_user_can_delete_only_its_own_cursors(secure):
         with secure.client("outsider") as outsider:
             for name in ("mailer", "unknown"):
                 tx = outsider.begin_transaction()
-                tx._mark("", CursorMark(name, 0, deleted=True))
+                tx._mark("", CursorChange(name, 0, deleted=True))
                 assert denied(tx.commit) == "outsider read default/*"
         clerk.delete_cursor("mailer")
-        assert "mailer" not in [cursor.name for cursor in clerk.cursors()]
+        assert "mailer" not in [cursor.name for cursor in clerk.list_cursors()]
 
 
 def test_reserved_access_namespace_cannot_be_addressed(secure):
@@ -224,7 +224,7 @@ def commit_latencies_s(client, count):
 
 def test_quota_throttles_only_its_user(secure):
     with secure.client() as admin:
-        admin.set_role("slow", quota=Quota(commits_per_s=2, followers=1))
+        admin.auth.set_role("slow", quota=Quota(commits_per_s=2, watchers=1))
         secure.create_user("hasty", roles=["writer", "slow"])
         with secure.client("hasty") as hasty, secure.client("hasty", timeout=0.4) as impatient:
             # The burst allows two commits, and a third overdraws the budget.
@@ -252,7 +252,7 @@ def test_quota_throttles_only_its_user(secure):
             assert "end another one first" in eventually(rejected_watcher)
         # If the quota applied to the admin, each of these would wait half a second.
         assert min(commit_latencies_s(admin, 9)[4:]) < 0.3
-        assert admin.access().roles[-1].quota == Quota(commits_per_s=2, followers=1)
+        assert admin.auth.describe().roles[-1].quota == Quota(commits_per_s=2, watchers=1)
 
 
 def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
@@ -261,24 +261,24 @@ def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
 
         def begin_late(*fields):
             monkeypatch.undo()
-            admin.set_user("twin", ["reader"])
-            admin.new_token("twin")
+            admin.auth.set_user("twin", ["reader"])
+            admin.auth.create_token("twin")
             return begin(*fields)
 
         monkeypatch.setattr(other, "_transaction", begin_late)
-        other.set_user("twin", ["writer"])
-        (twin,) = (user for user in admin.access().users if user.name == "twin")
+        other.auth.set_user("twin", ["writer"])
+        (twin,) = (user for user in admin.auth.describe().users if user.name == "twin")
         assert (twin.roles, len(twin.tokens)) == (("writer",), 1)
 
-        admin.remove_user("twin")
-        other.set_user("twin", ["reader"])
+        admin.auth.remove_user("twin")
+        other.auth.set_user("twin", ["reader"])
 
 
 def test_all_authentication_failures_look_the_same(secure):
     expired_at = datetime.now(UTC) - timedelta(seconds=1)
     with secure.client() as admin:
-        admin.set_user("late", ["reader"])
-        late = admin.new_token("late", expired_at)
+        admin.auth.set_user("late", ["reader"])
+        late = admin.auth.create_token("late", expired_at)
     errors = {
         (error.code(), error.details())
         for headers in (
@@ -367,7 +367,7 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
     with secure.client() as admin, Statehouse(credentials="carl.toml") as carl:
         secure.wait_for(admin, admin.head().commit_ts)
         assert carl.get("bob", "secret") == 1
-        admin.revoke_token(token["token_id"])
+        admin.auth.revoke_token(token["token_id"])
         with pytest.raises(NotAuthenticatedError):
             carl.get("bob", "secret")
 
@@ -380,9 +380,9 @@ def test_token_rotation_causes_no_downtime(secure, monkeypatch):
         first = deputy.put("deputy", "k", 1)
         events = deputy.watch("deputy", after=first - 1)
         assert next(events).commit_ts == first
-        renewed = admin.credentials_with(admin.new_token("deputy"))
+        renewed = admin.auth.export_credentials(admin.auth.create_token("deputy"))
         (secure.folder / "secure/deputy.toml").write_text(renewed)
-        secure.wait_for(admin, admin.revoke_token(old.split("_")[1]))
+        secure.wait_for(admin, admin.auth.revoke_token(old.split("_")[1]))
         second = deputy.put("deputy", "k", 2)
         assert next(events).commit_ts == second
         assert deputy.list_keys("deputy") == ["k"]
@@ -394,7 +394,7 @@ def test_revoked_token_is_rejected_on_open_streams_and_by_later_leaders(secure):
         guest.put("guest", "k", 1)
         events = guest.watch("guest")
         assert guest.get("guest", "k") == 1
-        revoked_at = admin.revoke_token(token.split("_")[1])
+        revoked_at = admin.auth.revoke_token(token.split("_")[1])
         secure.wait_for(admin, revoked_at)
         for _ in range(2):
             with pytest.raises(NotAuthenticatedError):
@@ -444,7 +444,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
             stale = partial(error_message, impatient.get_state, "bob", "secret", stale=True)
             eventually(lambda: "has heard no leader for" in stale())
             # An operator recovering the cluster can still get the status and a stale backup.
-            assert eventually(lambda: admin.cluster_status(url)).name == node.name
+            assert eventually(lambda: admin.cluster.status(url)).name == node.name
             saved = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]
             assert run(["--url", url, "--timeout", "0.5", *saved]) == 1
             assert not (tmp_path / "saved").exists()
@@ -461,10 +461,12 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as leaver:
-        since = next(item for item in admin.access().users if item.name == "leaver").committed_at
+        since = next(
+            item for item in admin.auth.describe().users if item.name == "leaver"
+        ).committed_at
         nodes = ",".join(node.client_address for node in secure.nodes)
         assert run(["--url", nodes, "backup", str(tmp_path / "old")]) == 0
-        admin.revoke_token(token_id)
+        admin.auth.revoke_token(token_id)
         with pytest.raises(NotAuthenticatedError):
             leaver.get("bob", "secret")
     with secure.restored(tmp_path / "old") as node:
@@ -482,7 +484,7 @@ def test_new_member_knows_all_tokens(secure):
     old = secure.create_user("agent", Grant.on("default/agent", "read", "write"))
     with secure.client() as admin:
         admin.put("agent", "k", 1)
-        admin.revoke_token(old.split("_")[1])
+        admin.auth.revoke_token(old.split("_")[1])
     secure.create_user("agent", roles=["reader"])
     node = secure.join()
     fields = {"namespace": "default", "agent_id": "agent", "key": "k"}

@@ -140,7 +140,7 @@ def test_calls_beyond_the_servers_concurrency_limit_all_complete(
 def test_concurrent_increments_are_not_lost(cluster: LocalCluster, agent_id: str) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
         async def add(tx):
-            tx.write(agent_id, "n", ((await tx.get(agent_id, "n")).value or 0) + 1)
+            tx.write(agent_id, "n", ((await tx.get(agent_id, "n")) or 0) + 1)
 
         async def work() -> None:
             for _ in range(10):

@@ -28,14 +28,14 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     machines.run_section("From one node to three")
     with machines.client() as client:
         assert client.get_state("scout", "goal").value == "water"
-        status = client.cluster_status()
+        status = client.cluster.status()
         assert [member.name for member in status.members if member.voter] == ["n1", "n2", "n3"]
         for member in status.members:
-            member_status = eventually(partial(client.cluster_status, member.client_address))
+            member_status = eventually(partial(client.cluster.status, member.client_address))
             assert member_status.cluster_id == status.cluster_id
             # Every member has the whole history, including commits from before it joined.
             address = member.client_address
-            eventually(lambda address=address: client.cluster_status(address).commit_ts == 1)
+            eventually(lambda address=address: client.cluster.status(address).commit_ts == 1)
 
     machines.kill(machines.pids()[2])
     machines.write_config(3, "n3-again", joins=True)
@@ -48,7 +48,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         after = client.put("scout", "step", "after the backup")
     # This client keeps trying the lost nodes until it times out.
     with machines.client(timeout=5) as old:
-        before = eventually(old.cluster_status)
+        before = eventually(old.cluster.status)
         machines.kill(*machines.pids())
         machines.write_config(1, "restored")
         machines.run_section("All nodes are lost")
@@ -64,7 +64,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     with machines.client() as client:
         assert client.get_state("scout", "step").value == 19
         assert len(list(client.history("scout", "step"))) == 20
-        status = client.cluster_status()
+        status = client.cluster.status()
         assert [member.name for member in status.members] == ["n1"]
         assert status.cluster_id != before.cluster_id
         assert status.restored_from == before.cluster_id
@@ -81,7 +81,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
             )
         with Statehouse(machines.nodes[1].client_address, timeout=60) as other:
             assert other.get_state("scout", "step").value == "after the backup"
-            assert other.cluster_status().cluster_id == before.cluster_id
+            assert other.cluster.status().cluster_id == before.cluster_id
         # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
         addresses = [node.client_address for node in machines.nodes][::-1]
@@ -90,7 +90,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
                 both.put("scout", "step", "in which?")
             assert isinstance(aborted.value.cause, MixedClustersError)
         client.put("scout", "step", "in the new cluster")
-        assert [member.name for member in client.cluster_status().members] == ["n1"]
+        assert [member.name for member in client.cluster.status().members] == ["n1"]
 
 
 def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
@@ -102,4 +102,4 @@ def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
     machines.run("statehoused --config statehouse.toml")
     with Statehouse(machines.nodes[1].client_address, timeout=60) as client:
         assert client.get_state("scout", "step").value == "after the backup"
-        assert [member.name for member in client.cluster_status().members] == ["n2"]
+        assert [member.name for member in client.cluster.status().members] == ["n2"]

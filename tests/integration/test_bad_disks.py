@@ -69,10 +69,10 @@ def write_values(client, agent_id):
     with client.begin_transaction() as tx:
         for key, value in values.items():
             tx.write(agent_id, key, value)
-    for member in client.cluster_status().members:
+    for member in client.cluster.status().members:
         eventually(
             lambda address=member.client_address: (
-                client.cluster_status(address).commit_ts >= tx.commit_ts
+                client.cluster.status(address).commit_ts >= tx.commit_ts
             ),
             timeout_s=WAIT_S,
         )
@@ -101,7 +101,7 @@ def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
             eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
             noticed_s = time.monotonic()
             eventually(lambda: claim.renewed_s > noticed_s + claim.ttl, timeout_s=WAIT_S)
-        eventually(lambda: not client.leases(owner), timeout_s=WAIT_S)
+        eventually(lambda: not client.list_leases(owner), timeout_s=WAIT_S)
         fill(disk / "more", 160 * MIB)
         version = client.get_state(agent_id, "k").version
         eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)

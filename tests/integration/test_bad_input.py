@@ -29,10 +29,10 @@ from statehouse_server.rpc.server import SERVICES
 
 from statehouse import (
     ConnectionError,
-    FuturePointError,
     InvalidRequestError,
     InvalidValueError,
     MembershipError,
+    PointOutOfRangeError,
     Statehouse,
     StatehouseError,
     TooLargeError,
@@ -211,7 +211,7 @@ def test_invalid_and_future_points_are_rejected(unharmed, client, agent_id):
         with pytest.raises(InvalidRequestError):
             client.get_state(agent_id, "k", at=impossible)
     for unreached in (10**12, 2**63, datetime(9000, 1, 1, tzinfo=UTC)):
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             client.snapshot(agent_id, at=unreached)
     with pytest.raises(InvalidRequestError):
         list(client.replay(agent_id, start_ts=-1))
@@ -225,7 +225,7 @@ def test_reading_unwritten_data_returns_empty_results(unharmed, client, agent_id
         assert client.list_keys(agent_id, **options) == []
         assert client.scan_prefix(agent_id, "p", **options) == []
         assert list(client.replay(agent_id, **options)) == []
-    assert client.list_agents(f"no-{agent_id}") == []
+    assert client.list_agents(namespace=f"no-{agent_id}") == []
 
 
 # -- Bypassing the SDK
@@ -413,7 +413,7 @@ def hello(address, **fields):
 
 
 def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(unharmed, cluster, client):
-    status = client.cluster_status()
+    status = client.cluster.status()
     address = cluster.node(1).peer_address
     fields = {"name": "n2", "uuid": "0" * 32, "cluster_id": "f" * 32}
     assert hello(address, **fields).code == "wrong-cluster"
@@ -425,21 +425,21 @@ def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(unharmed, cluster
 def test_invalid_membership_changes_are_rejected(unharmed, cluster, client, fresh_cluster):
     other = fresh_cluster(nodes=1)
     with pytest.raises(MembershipError, match="only a node started with --join"):
-        list(client.add_member(other.node(1).peer_address))
+        list(client.cluster.add_member(other.node(1).peer_address))
     for address in ("127.0.0.1:1", cluster.node(1).client_address):
         with pytest.raises(MembershipError, match="no node answers"):
-            list(client.add_member(address))
+            list(client.cluster.add_member(address))
     for address in ("", "nonsense", "127.0.0.1:0", "127.0.0.1:99999"):
         with pytest.raises(InvalidRequestError, match="port"):
-            list(client.add_member(address))
+            list(client.cluster.add_member(address))
     for name in ("n9", "\0", "x" * 5000):
         with pytest.raises(StatehouseError):
-            client.remove_member(name)
+            client.cluster.remove_member(name)
         with pytest.raises(StatehouseError):
-            client.transfer_leadership(name)
+            client.cluster.transfer_leadership(name)
     with pytest.raises(MembershipError, match="n9 is not one of the other members"):
-        client.transfer_leadership("n9")
-    assert [member.name for member in client.cluster_status().members] == ["n1", "n2", "n3"]
+        client.cluster.transfer_leadership("n9")
+    assert [member.name for member in client.cluster.status().members] == ["n1", "n2", "n3"]
 
 
 def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
@@ -450,10 +450,10 @@ def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
     command = [*DAEMON, "--listen", "127.0.0.1:0", "--data", str(tmp_path / "alone")]
     with running(command, tmp_path / "log") as (_, address), Statehouse(address) as client:
         with pytest.raises(MembershipError, match="founded without an address for its peers"):
-            list(client.add_member(joiner))
+            list(client.cluster.add_member(joiner))
         with pytest.raises(MembershipError, match="n1 is the only member"):
-            client.remove_member("n1")
-        assert [member.name for member in client.cluster_status().members] == ["n1"]
+            client.cluster.remove_member("n1")
+        assert [member.name for member in client.cluster.status().members] == ["n1"]
 
 
 # -- The CLI

@@ -39,7 +39,7 @@ def commit_timestamps(client, agent_id):
         tx.write(agent_id, "plan", {"find": "water", "way": way})
         commits.append(tx.commit())
     tx = client.begin_transaction(actor="walker", caused_by=commits[0])
-    way = tx.get(agent_id, "plan").value["way"]
+    way = tx.get(agent_id, "plan")["way"]
     tx.write(agent_id, "step", {"go": way})
     commits.append(tx.commit())
     return commits

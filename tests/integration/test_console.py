@@ -30,9 +30,7 @@ def clerk(client, agent_id):
     client.put(agent_id, "policy", {"limit": 1000}, actor="import", reason="of policy.csv")
 
     def decide(tx):
-        tx.write(
-            agent_id, "decision/1", {"refund": tx.get(agent_id, "policy").value["limit"] >= 800}
-        )
+        tx.write(agent_id, "decision/1", {"refund": tx.get(agent_id, "policy")["limit"] >= 800})
 
     client.transact(decide, actor="clerk", reason="request 1 was open")
     return agent_id

@@ -105,7 +105,7 @@ def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     with pytest.raises(TimeoutError):
         client.effect(agent_id, "r", "charge", lambda: bank.charge(then=TimeoutError()))
     (effect,) = client.unknown_effects(agent_id)
-    client.end_effect(agent_id, effect, result="seen on the statement")
+    client.resolve_effect(agent_id, effect, result="seen on the statement")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
 
 
@@ -173,7 +173,7 @@ def remove(client, agent_id, start):
 
 
 def roll_back(client, agent_id, start):
-    client.restore(agent_id, start)
+    client.rollback(agent_id, start)
 
 
 def revert(client, agent_id, start):
@@ -181,7 +181,7 @@ def revert(client, agent_id, start):
 
 
 def erase(client, agent_id, start):
-    client.erase(agent_id, everything=True, wait_s=0)
+    client.erase(agent_id, everything=True, timeout=0)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_interrupted_effect_can_be_resolved(client, agent_id, change):
         client.effect(agent_id, "r", "charge", bank.charge)
     if change in (roll_back, revert):
         assert client.unknown_effects(agent_id) == [unknown.value.effect]
-    client.end_effect(agent_id, unknown.value.effect, result="seen")
+    client.resolve_effect(agent_id, unknown.value.effect, result="seen")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
     assert bank.charges == []
 
@@ -269,7 +269,7 @@ def test_trimmed_outcome_is_not_repeated(tmp_path):
             for agent_id in changes:
                 with pytest.raises(EffectUnknownError, match="erased or trimmed") as unknown:
                     client.effect(agent_id, "r", "charge", bank.charge, unknown="again")
-                client.end_effect(agent_id, unknown.value.effect, result="seen")
+                client.resolve_effect(agent_id, unknown.value.effect, result="seen")
                 assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
                 assert client.effect(agent_id, "new", "charge", lambda: "new") == "new"
     assert bank.charges == []
@@ -281,7 +281,7 @@ def test_merge_of_an_unfinished_attempt_does_not_reopen_the_effect(client, agent
     client.fork(agent_id, fork)
     interrupt(client, fork)
     client.effect(agent_id, "r", "charge", bank.charge)
-    client.merge(fork, agent_id, choose="source")
+    client.merge(fork, agent_id, strategy="source")
     assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
 
 
@@ -298,9 +298,9 @@ def test_merged_outcome_does_not_replace_the_agents_own_result(client, agent_id,
     client.put(agent_id, "plan", 1)
     client.fork(agent_id, fork)
     interrupt(client, fork)
-    client.end_effect(fork, *client.unknown_effects(fork), **outcome)
+    client.resolve_effect(fork, *client.unknown_effects(fork), **outcome)
     client.effect(agent_id, "r", "charge", lambda: "own")
-    client.merge(fork, agent_id, choose="source")
+    client.merge(fork, agent_id, strategy="source")
     assert client.effect(agent_id, "r", "charge", lambda: "second") == "own"
 
 
@@ -318,13 +318,13 @@ def test_end_effect_does_not_overwrite_an_outcome(client, agent_id):
     (effect,) = client.unknown_effects(agent_id)
     client.effect(agent_id, "r", "charge", lambda: "receipt", unknown="again")
     with pytest.raises(EffectUnknownError, match="is now done"):
-        client.end_effect(agent_id, effect, error="never happened")
+        client.resolve_effect(agent_id, effect, error="never happened")
 
 
 def test_owner_resolves_an_effect_through_its_claim(client, agent_id):
     interrupt(client, agent_id)
     with client.claim(agent_id) as claim:
-        claim.end_effect(*client.unknown_effects(agent_id), result="seen")
+        claim.resolve_effect(*client.unknown_effects(agent_id), result="seen")
         assert claim.effect("r", "charge", Bank().charge) == "seen"
 
 
@@ -354,7 +354,7 @@ def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, a
         return sent.setdefault(context.idempotency_key, f"letter {len(sent) + 1}")
 
     def pause_and_send(context):
-        client.end_lease(agent_id, "effects/r/send")
+        client.revoke_lease(agent_id, "effects/r/send")
         client.effect(agent_id, "r", "send", send, unknown=lambda: None)
         return send(context)
 
@@ -368,7 +368,7 @@ def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
     interrupt(client, agent_id)
 
     def pause():
-        client.end_lease(agent_id, "effects/r/charge")
+        client.revoke_lease(agent_id, "effects/r/charge")
 
     with pytest.raises(LeaseLostError):
         client.effect(agent_id, "r", "charge", bank.charge, unknown=pause)
@@ -402,7 +402,7 @@ def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, cl
         written = client.put(f"{agent_id}-timer", "timer", True, ttl=3)
         with closing(client.replay(f"{agent_id}-timer", written + 1, follow=True)) as events:
             next(events)
-        return [lease.name for lease in client.leases(agent_id)]
+        return [lease.name for lease in client.list_leases(agent_id)]
 
     async def work():
         async with (
@@ -456,8 +456,8 @@ def test_a_program_killed_at_the_worst_crash_points_charges_everybody_once(
         result = subprocess.run(command, env=environment, timeout=120, check=False)
         assert result.returncode == (0 if crash_point == "never" else -signal.SIGKILL), crash_point
         # Revoke the dead process's leases, or the next run would wait for them to expire.
-        for lease in client.leases(agent_id):
-            client.end_lease(agent_id, lease.name)
+        for lease in client.list_leases(agent_id):
+            client.revoke_lease(agent_id, lease.name)
     assert bank.read_text().split() == ["0", "1", "2"]
 
 

@@ -55,12 +55,12 @@ def test_rollback_and_revert_do_not_resurrect_a_concurrently_erased_value(
 
         def read_then_erase(*arguments, **options):
             records = read(*arguments, **options)
-            other.erase("person", key="name", reason="she asked for it", wait_s=0)
+            other.erase("person", key="name", reason="she asked for it", timeout=0)
             return records
 
         monkeypatch.setattr(client, "get_many", read_then_erase)
         with pytest.raises(ConflictError):
-            client.restore(agent, at=seen) if is_restore else client.revert(agent, deleted)
+            client.rollback(agent, at=seen) if is_restore else client.revert(agent, deleted)
         assert other.get(agent, "name") is None
 
 
@@ -73,7 +73,7 @@ def test_merge_treats_a_key_erased_in_the_target_as_a_conflict():
         client.erase("ours", key="customer")
         with pytest.raises(MergeConflictError, match="customer"):
             client.merge("theirs", "ours")
-        merge = client.merge("theirs", "ours", choose="target")
+        merge = client.merge("theirs", "ours", strategy="target")
         assert [change.key for change in merge.written] == ["new"]
 
 
@@ -88,7 +88,7 @@ def test_merge_does_not_copy_a_concurrently_erased_value(wait_s):
 
         def decide(key, base, ours, theirs):
             if other.get("theirs", "name"):
-                other.erase("theirs", key="name", reason="request 4711", wait_s=wait_s)
+                other.erase("theirs", key="name", reason="request 4711", timeout=wait_s)
             return ours + theirs
 
         merged = client.merge("theirs", "ours", resolve=decide)
@@ -117,7 +117,7 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         client.fork("person", "copy")
         eventually(lambda: len({name[:2] for name in files_with(cluster, secret)}) == 3)
         cluster.stop_node(3)
-        erased = client.erase("person", key="name", reason="she asked for it", wait_s=0)
+        erased = client.erase("person", key="name", reason="she asked for it", timeout=0)
         assert "n3" in erased.waiting
         assert f"commit_ts {erased.commit_ts}; waiting for the disks of" in caplog.text
         result = Shell(cluster)(
@@ -127,7 +127,7 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         assert "; waiting for the disks of n1, n2, n3" in result.stderr
         cluster.restart(3)
 
-        again = client.erase("person", key="name", reason="is it gone?", wait_s=60)
+        again = client.erase("person", key="name", reason="is it gone?", timeout=60)
         assert again.waiting == ()
         assert files_with(cluster, secret) == []
         assert client.list_keys("person") == client.list_keys("copy") == ["size"]

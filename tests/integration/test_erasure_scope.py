@@ -42,12 +42,12 @@ def test_erasing_a_fork_hides_inherited_values_and_reports_the_parent(client):
     client.put("thread", "customer", "555-0199")
     point = client.fork("thread", "copy").forked_at
     client.remove_agent("thread")
-    erased = client.erase("copy", everything=True, wait_s=0)
+    erased = client.erase("copy", everything=True, timeout=0)
     assert (erased.keys, copies(erased)) == (("customer",), [("thread", "ancestor", ("customer",))])
     assert erased.remaining[0].removed
     assert client.get_state("copy", "customer", at=point, verified=True).erased
     assert [version.value for version in client.history("copy", "customer")] == [None, None]
-    assert client.restore("copy", point) is None
+    assert client.rollback("copy", point) is None
     assert client.get("copy", "customer") is None
     assert check_events(client.replay("copy", with_proof=True)).ok
     assert client.get_state("thread", "customer", at=point).value == "555-0199"
@@ -62,7 +62,7 @@ def test_an_earlier_generation_is_erased_and_a_mistyped_name_is_not(client):
             client.erase("support", **typo)
     with pytest.raises(AgentNotFoundError, match="nothing was erased"):
         client.erase("suport", everything=True)
-    assert client.erase("support", prefix="customer/7/", wait_s=0).version_count == 1
+    assert client.erase("support", prefix="customer/7/", timeout=0).version_count == 1
     assert client.get_state("support", "customer/7/phone", at=point).erased
     assert stored_values(client) == ["hello"]
 
@@ -81,19 +81,19 @@ def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     assert copies(planned) == [("main", "merge", ("phone",)), ("what-if", "fork", ("phone",))]
     assert copies(client.erase("main", key="phone", dry_run=True))[0][0] == "person"
     planned = client.erase("person", key="phone", forks=True, dry_run=True)
-    erased = client.erase("person", key="phone", forks=True, wait_s=0)
+    erased = client.erase("person", key="phone", forks=True, timeout=0)
     for result in (planned, erased):
         assert [fork.agent for fork in result.forks] == ["what-if"]
         assert (copies(result), result.incomplete) == ([("main", "merge", ("phone",))], False)
-    assert not client.erase("main", key="phone", wait_s=0).remaining
+    assert not client.erase("main", key="phone", timeout=0).remaining
     assert stored_values(client) == [1]
 
 
 def test_rolled_back_copy_newer_than_the_cutoff_is_reported(client):
     first = client.put("person", "phone", "555-0199")
     second = client.put("person", "phone", "none")
-    client.restore("person", first)
-    erased = client.erase("person", key="phone", before=second, wait_s=0)
+    client.rollback("person", first)
+    erased = client.erase("person", key="phone", before=second, timeout=0)
     assert copies(erased) == [("person", "newer", ("phone",))]
 
 
@@ -109,7 +109,7 @@ def test_erasing_with_forks_and_removal_spares_a_reused_name_and_can_be_repeated
     with pytest.raises(InvalidRequestError, match="needs everything"):
         client.erase("thread", key="text", remove=True)
     for _ in range(2):
-        erased = client.erase("thread", everything=True, forks=True, remove=True, wait_s=0)
+        erased = client.erase("thread", everything=True, forks=True, remove=True, timeout=0)
         assert copies(erased) == [("reused", "fork", ("more",))]
         assert client.list_agents() == ["reused"]
     assert stored_values(client) == ["secret of reused", "unrelated"]
@@ -125,7 +125,7 @@ def test_removed_agents_are_listed_in_pages_so_that_they_can_be_erased(client):
     assert client.list_agents(prefix="user-7/", removed=True, after="user-7/a") == ["user-7/c"]
     for removed in (False, True):
         for name in client.list_agents(prefix="user-7/", removed=removed):
-            client.erase(name, everything=True, wait_s=0)
+            client.erase(name, everything=True, timeout=0)
     assert stored_values(client) == ["secret of user-8/a"]
 
 
@@ -137,7 +137,7 @@ def test_watcher_receives_the_erasure_of_a_value_it_has_seen(client, agent, pref
     forked = client.fork("ada", "fork").forked_at
     watch = client.watch(agent, prefix=prefix, after=0)
     assert next(watch).operations[0].value == "555-0199"
-    erased = client.erase("ada", key="memory/phone", wait_s=0).commit_ts
+    erased = client.erase("ada", key="memory/phone", timeout=0).commit_ts
     with client.begin_transaction() as tx:
         tx.write("ada", "memory/end", 1)
         tx.write("fork", "memory/end", 1)
@@ -160,9 +160,9 @@ def test_cache_built_from_replay_stays_consistent(client):
         client.fork(agent, fork)
     client.put("leaf", "m/leaf", 1)
     check_cache()
-    client.erase("middle", key="m/root", wait_s=0)
+    client.erase("middle", key="m/root", timeout=0)
     check_cache()
-    client.erase("root", everything=True, remove=True, wait_s=0)
+    client.erase("root", everything=True, remove=True, timeout=0)
     check_cache()
     assert client.list_keys("leaf") == ["m/leaf", "m/middle", "m/middle/2"]
     assert check_events(client.replay("leaf", with_proof=True)).ok
@@ -205,12 +205,12 @@ def test_a_key_that_already_reads_as_erased_is_not_deleted(client):
     client.put("thread", "phone", "555-0199")
     client.fork("thread", "copy")
     point = client.head().commit_ts
-    client.erase("copy", key="phone", wait_s=0)
+    client.erase("copy", key="phone", timeout=0)
     client.remove_agent("thread")
     # It inherits its own earlier generation, through a fork that has erased the value.
     client.fork("copy", "thread", at=point)
     before = client.get_state("thread", "phone")
-    client.erase("thread", key="phone", wait_s=0)
+    client.erase("thread", key="phone", timeout=0)
     after = client.get_state("thread", "phone")
     assert (before.erased, after.erased, after.version) == (True, True, before.version)
 
@@ -219,7 +219,7 @@ def test_a_fork_is_not_sent_an_erasure_from_before_its_parent_was_forked(client)
     client.put("copy", "phone", "555-0100")
     client.remove_agent("copy")
     point = client.put("thread", "phone", "555-0199")
-    client.erase("copy", key="phone", wait_s=0)
+    client.erase("copy", key="phone", timeout=0)
     client.fork("thread", "copy")
     client.fork("copy", "what-if", at=point)
     assert client.get("what-if", "phone") == "555-0199"

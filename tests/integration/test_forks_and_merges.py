@@ -79,9 +79,9 @@ class TestForksAndMerges:
     @pytest.mark.parametrize(
         ("options", "both"),
         [
-            ({"choose": "source"}, ["base", "theirs"]),
-            ({"choose": {"": "error", "bo": "target"}}, ["base", "ours"]),
-            ({"choose": {"both": "union"}}, ["base", "ours", "theirs"]),
+            ({"strategy": "source"}, ["base", "theirs"]),
+            ({"strategy": {"": "error", "bo": "target"}}, ["base", "ours"]),
+            ({"strategy": {"both": "union"}}, ["base", "ours", "theirs"]),
             ({"resolve": lambda key, base, ours, theirs: [key]}, ["both"]),
             ({"resolve": lambda *_: ABSENT}, None),
         ],
@@ -105,7 +105,7 @@ class TestForksAndMerges:
         assert event.metadata.extra["merge.source"] == forked
 
     def test_second_merge_applies_only_newer_changes(self, client, agent_id, forked):
-        first = client.merge(forked, agent_id, choose="target")
+        first = client.merge(forked, agent_id, strategy="target")
         again = client.merge(forked, agent_id)
         assert (again.written, again.commit_ts) == ((), None)
         assert (again.base_agent_id, again.base_ts) == (forked, first.source_ts)
@@ -114,12 +114,12 @@ class TestForksAndMerges:
         with pytest.raises(MergeConflictError):
             client.merge(forked, agent_id)
         put(client, forked, "theirs", ["later"])
-        client.merge(forked, agent_id, choose="source")
+        client.merge(forked, agent_id, strategy="source")
         assert values_of(client, agent_id)["both"] == ["later"]
         assert values_of(client, agent_id)["same"] == ["mine"]
 
     def test_reverse_merge_uses_the_previous_merge_as_its_base(self, client, agent_id, forked):
-        client.merge(forked, agent_id, choose="source")
+        client.merge(forked, agent_id, strategy="source")
         put(client, agent_id, "ours", ["newer"])
         back = client.merge(agent_id, forked)
         assert {item.key for item in back.written} == {"ours"}

@@ -63,18 +63,18 @@ def test_lease_has_one_holder_and_others_wait(client):
         waiting = threading.Thread(target=second)
         waiting.start()
         time.sleep(0.3)
-        (held,) = client.leases("a")
+        (held,) = client.list_leases("a")
         assert (held.holder, held.commit_ts) == ("first", lease.token.commit_ts)
         order.append("first")
     waiting.join(60)
     assert order == ["first", "second"]
-    assert client.leases() == []
+    assert client.list_leases() == []
 
 
 @with_client
 def test_held_lease_raises_an_error_naming_the_holder(client):
     with client.lease("a", "lock", holder="me"), pytest.raises(LeaseHeldError, match="'me'"):
-        client.lease("a", "lock", wait_s=0).take()
+        client.lease("a", "lock", timeout=0).acquire()
 
 
 @with_client
@@ -91,7 +91,7 @@ def test_lease_is_renewed_in_the_background(client):
 @with_client
 def test_holder_of_an_expired_lease_is_fenced(client):
     lease = client.lease("a", "lock", ttl=3)
-    lease.take()
+    lease.acquire()
     lease._stop()  # simulates a paused process
     tx = client.begin_transaction()
     tx.require(lease)
@@ -108,17 +108,17 @@ def test_holder_of_an_expired_lease_is_fenced(client):
 def test_holder_is_notified_when_its_lease_is_revoked(client):
     # With this TTL, no renewal during the test could reveal the loss.
     lease = client.lease("a", "lock", ttl=3600)
-    lease.take()
-    client.end_lease("a", "lock")
+    lease.acquire()
+    client.revoke_lease("a", "lock")
     eventually(lambda: lease._lost is not None)
     with pytest.raises(LeaseLostError, match="nobody holds it now"):
         lease.check()
     with pytest.raises(LeaseLostError):
-        lease.give_back()
-    lease.take()
+        lease.release()
+    lease.acquire()
     with pytest.raises(InvalidRequestError, match="taken already"):
-        lease.take()
-    client.end_lease("a", "lock")
+        lease.acquire()
+    client.revoke_lease("a", "lock")
     eventually(lambda: lease._lost is not None)
     with lease:
         lease.check()
@@ -130,11 +130,11 @@ def test_only_the_claim_holder_can_write_the_agent(client):
         claim.put("k", 1)
         with claim.begin_transaction(reason="work") as tx:
             tx.write("a", "k", 2)
-        claim.transact(lambda tx: tx.write("a", "k", tx.get("a", "k").value + 1))
+        claim.transact(lambda tx: tx.write("a", "k", tx.get("a", "k") + 1))
         commit_ts = claim.put("k", 9)
         assert claim.revert(commit_ts) == commit_ts + 1
         claim.put("k", 9)
-        claim.restore(commit_ts + 1)
+        claim.rollback(commit_ts + 1)
         with pytest.raises(StaleOwnerError, match="'owner'"):
             client.put("a", "k", 0)
         client.put("a", "inbox/1", "hello")
@@ -146,13 +146,13 @@ def test_only_the_claim_holder_can_write_the_agent(client):
 @with_client
 def test_revoked_claim_raises_stale_owner_error(client):
     claim = client.claim("a")
-    claim.take()
-    client.end_lease("a")
+    claim.acquire()
+    client.revoke_lease("a")
     with client.claim("a", holder="next"):
         with pytest.raises(StaleOwnerError, match="the claim of agent 'a' has ended"):
             claim.put("k", 1)
         with pytest.raises(StaleOwnerError):
-            claim.give_back()
+            claim.release()
 
 
 @with_client
@@ -168,14 +168,14 @@ def test_out_of_range_ttl_is_rejected(client):
 @with_client
 def test_revoking_an_unheld_lease_fails(client):
     with pytest.raises(LeaseLostError):
-        client.end_lease("a", "lock")
+        client.revoke_lease("a", "lock")
 
 
 def test_closed_client_stops_renewing(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             client = AsyncStatehouse(served.address)
-            await client.lease("a", "lock", ttl=1).take()
+            await client.lease("a", "lock", ttl=1).acquire()
             await client.close()
             other = AsyncStatehouse(served.address, timeout=60)
             async with other, other.lease("a", "lock") as lease:
@@ -215,7 +215,7 @@ with client.lease("a", "lock", ttl=5) as lease:
     child = os.fork()
     if child == 0:
         try:
-            lease.give_back()
+            lease.release()
         except ForkedProcessError:
             os._exit(7)
         os._exit(0)
@@ -262,7 +262,7 @@ def test_lease_serializes_asyncio_tasks(tmp_path):
                     held.append(number)
                     async with client.begin_transaction() as tx:
                         tx.require(lease)
-                        count = (await tx.get("a", "count")).value or 0
+                        count = (await tx.get("a", "count")) or 0
                         tx.write("a", "count", count + 1)
                     assert held[-1] == number
 
@@ -271,7 +271,7 @@ def test_lease_serializes_asyncio_tasks(tmp_path):
             async with client.claim("a") as claim:
 
                 async def add(tx):
-                    tx.write("a", "count", (await tx.get("a", "count")).value + 1)
+                    tx.write("a", "count", (await tx.get("a", "count")) + 1)
 
                 await claim.transact(add)
                 await claim.put("done", True)

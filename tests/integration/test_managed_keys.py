@@ -21,17 +21,17 @@ def test_restore_and_revert_reject_managed_keys_only(client, agent_id):
     checkpoint = client.put(agent_id, KEY, {})
     last = client.put(agent_id, "notes/1", "new")
     with pytest.raises(ManagedKeyError, match=r"nothing was written.*update_state"):
-        client.restore(agent_id, first)
+        client.rollback(agent_id, first)
     with pytest.raises(ManagedKeyError):
-        client.restore(agent_id, first, prefix="langgraph/")
+        client.rollback(agent_id, first, prefix="langgraph/")
     with pytest.raises(ManagedKeyError):
         client.revert(agent_id, checkpoint)
     assert [event.commit_ts for event in client.replay(agent_id, last=1)] == [last]
-    client.restore(agent_id, first, prefix="notes/")
+    client.rollback(agent_id, first, prefix="notes/")
     assert client.get(agent_id, "notes/1") == "old"
 
 
-@pytest.mark.parametrize("options", [{}, {"choose": "target"}, {"dry_run": True}])
+@pytest.mark.parametrize("options", [{}, {"strategy": "target"}, {"dry_run": True}])
 def test_merge_rejects_managed_keys_only(client, agent_id, options):
     fork = f"{agent_id}-fork"
     client.put(agent_id, KEY, "base")
@@ -62,7 +62,7 @@ def test_pending_writes_are_only_erased_with_their_thread(client, agent_id):
         with pytest.raises(ManagedKeyError, match="erase_on_delete"):
             client.erase(agent_id, **target)
     assert client.get(agent_id, key) == b"value"
-    client.erase(agent_id, prefix="langgraph/", wait_s=0)
+    client.erase(agent_id, prefix="langgraph/", timeout=0)
     assert client.list_keys(agent_id) == []
 
 
@@ -73,7 +73,7 @@ def test_an_erasure_by_age_does_not_separate_a_checkpoint_from_its_writes(client
     checkpoint = client.put(agent_id, KEY, {})
     later = client.put(agent_id, "langgraph/checkpoint//2", {})
     with pytest.raises(ManagedKeyError, match="inside a run"):
-        client.erase(agent_id, **target, before=checkpoint, wait_s=0)
+        client.erase(agent_id, **target, before=checkpoint, timeout=0)
     assert client.get(agent_id, key) == b"value"
-    client.erase(agent_id, **target, before=later, wait_s=0)
+    client.erase(agent_id, **target, before=later, timeout=0)
     assert client.list_keys(agent_id) == ["langgraph/checkpoint//2"]

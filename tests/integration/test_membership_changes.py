@@ -71,7 +71,7 @@ def test_leadership_is_transferred_under_load(fresh_cluster: StartCluster) -> No
         writers.start()
         try:
             for _ in range(3):
-                before = client.cluster_status().leader_name
+                before = client.cluster.status().leader_name
                 members.transfer_leadership(
                     client, next(name for name in ("n1", "n2", "n3") if name != before)
                 )

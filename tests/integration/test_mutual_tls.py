@@ -13,7 +13,7 @@ from statehouse_proto.services import STATE_SERVICE, V1_SERVICE
 from statehouse import (
     InvalidRequestError,
     NotAuthenticatedError,
-    NotPermittedError,
+    PermissionDeniedError,
     TransactionError,
 )
 from statehouse import _x509 as certificates
@@ -36,21 +36,21 @@ def test_permissions_are_enforced_once_the_first_user_exists(secure):
         ada.put("scout", "k", {"n": 1})
         # Otherwise ada would lock herself out.
         with pytest.raises(InvalidRequestError, match="access user ada --role admin"):
-            ada.set_user("bob", ["admin"])
-        admin.set_user("admin", ["admin"])
-        with pytest.raises(NotPermittedError, match="ada is no user of the cluster"):
+            ada.auth.set_user("bob", ["admin"])
+        admin.auth.set_user("admin", ["admin"])
+        with pytest.raises(PermissionDeniedError, match="ada is no user of the cluster"):
             ada.get("scout", "k")
-        admin.set_user("bob", ["reader"])
+        admin.auth.set_user("bob", ["reader"])
         assert bob.get("scout", "k") == {"n": 1}
-        admin.remove_user("bob")
-        with pytest.raises(NotPermittedError):
+        admin.auth.remove_user("bob")
+        with pytest.raises(PermissionDeniedError):
             bob.get("scout", "k")
 
 
 def test_only_nodes_may_act_on_behalf_of_a_user(secure):
     with secure.client() as admin:
-        admin.set_user("admin", ["admin"])
-        admin.set_user("bob", ["reader"])
+        admin.auth.set_user("admin", ["admin"])
+        admin.auth.set_user("bob", ["reader"])
     for node in secure.nodes:
         header = ("statehouse-user", "admin")
         error = secure.call(node, STATE_SERVICE, "Get", header, user="bob", **KEY)
@@ -64,33 +64,35 @@ def test_only_nodes_may_act_on_behalf_of_a_user(secure):
 
 def test_revoked_certificate_is_rejected_on_open_connections(secure):
     with secure.client() as admin, secure.client("eve") as eve:
-        admin.set_user("admin", ["admin"])
-        admin.set_user("eve", ["writer"])
+        admin.auth.set_user("admin", ["admin"])
+        admin.auth.set_user("eve", ["writer"])
         eve.put("scout", "stolen", 1)
-        admin.ban(certificates.serial_of(secure.credentials("eve")["certificate"].encode()))
+        admin.auth.revoke_certificate(
+            certificates.serial_of(secure.credentials("eve")["certificate"].encode())
+        )
         with pytest.raises(NotAuthenticatedError, match="banned"):
             eve.get("scout", "stolen")
 
         def disconnected():
-            members = admin.cluster_status(leader.client_address).members
+            members = admin.cluster.status(leader.client_address).members
             return {member.name for member in members if not member.connected}
 
-        name = admin.cluster_status().leader_name
+        name = admin.cluster.status().leader_name
         leader = next(node for node in secure.nodes if node.name == name)
         compromised = next(node for node in secure.nodes if node.name != name)
         file = secure.folder / "secure" / compromised.name / "node.crt"
-        admin.ban(certificates.serial_of(file.read_bytes()))
+        admin.auth.revoke_certificate(certificates.serial_of(file.read_bytes()))
         eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
-        assert len(admin.access().banned) == 2
-        admin.ban(certificates.serial_of(file.read_bytes()), lift=True)
+        assert len(admin.auth.describe().banned) == 2
+        admin.auth.unrevoke_certificate(certificates.serial_of(file.read_bytes()))
         eventually(lambda: not disconnected())
         # The serial number of an old certificate may be unknown.
         valid_from = certificates.owner_and_begin_of(file.read_bytes())[1]
         owner = f"node/{compromised.name}"
-        admin.ban_earlier(owner, valid_from + timedelta(seconds=1))
+        admin.auth.revoke_certificates_before(owner, valid_from + timedelta(seconds=1))
         eventually(lambda: disconnected() == {compromised.name})
-        admin.ban_earlier(owner, valid_from)
+        admin.auth.revoke_certificates_before(owner, valid_from)
         eventually(lambda: not disconnected())
 
 
@@ -103,9 +105,9 @@ def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch
         monkeypatch.setattr(certificates, "OWNER", "statehouse://")
         cluster.ca.make_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
-            admin.set_user("admin", ["admin"])
-            admin.set_user("ada", ["reader"])
-            admin.set_user("eve", ["admin"])
+            admin.auth.set_user("admin", ["admin"])
+            admin.auth.set_user("ada", ["reader"])
+            admin.auth.set_user("eve", ["admin"])
             admin.put("scout", "k", 1)
             assert ada.get("scout", "k") == 1
             with pytest.raises(TransactionError, match="ada may not write"):
@@ -113,15 +115,15 @@ def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch
             with pytest.raises(NotAuthenticatedError, match="names no user"):
                 eve.get("scout", "k")
             valid_from = datetime.now(UTC)
-            admin.ban_earlier("user/ada", valid_from)
+            admin.auth.revoke_certificates_before("user/ada", valid_from)
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 ada.get("scout", "k")
 
 
 def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
     with secure.client() as admin:
-        admin.set_user("admin", ["admin"])
-        admin.set_user("carl", ["writer"])
+        admin.auth.set_user("admin", ["admin"])
+        admin.auth.set_user("carl", ["writer"])
         secure.ca.make_user("carl")
         shutil.copy(secure.folder / "secure/carl.toml", secure.folder / "secure/thief.toml")
         with secure.client("thief") as thief:
@@ -129,14 +131,14 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
             later = datetime.now(UTC) + timedelta(seconds=1)
             Authority(secure.folder / "secure", later, 90).make_user("carl")
             certificate = secure.credentials("carl")["certificate"].encode()
-            admin.ban_earlier(*certificates.owner_and_begin_of(certificate))
+            admin.auth.revoke_certificates_before(*certificates.owner_and_begin_of(certificate))
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 thief.get("scout", "stolen")
             with secure.client("carl") as carl:
                 assert carl.get("scout", "stolen") == 1
         (revocation,) = [
-            entry for entry in admin.access().banned_earlier if entry.owner == "user/carl"
+            entry for entry in admin.auth.describe().banned_earlier if entry.owner == "user/carl"
         ]
         assert str(revocation).startswith("certificates of user/carl from before 20")
-        admin.ban_earlier("user/carl", datetime.now(UTC), lift=True)
-        assert "user/carl" not in [entry.owner for entry in admin.access().banned_earlier]
+        admin.auth.unrevoke_certificates_before("user/carl")
+        assert "user/carl" not in [entry.owner for entry in admin.auth.describe().banned_earlier]

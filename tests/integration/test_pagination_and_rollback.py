@@ -72,11 +72,11 @@ def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
 def test_erased_values_cannot_be_restored(client, agent_id):
     first = client.put(agent_id, "name", "Ada")
     mistake = client.put(agent_id, "name", "Eve")
-    client.erase(agent_id, key="name", before=mistake, wait_s=60)
+    client.erase(agent_id, key="name", before=mistake, timeout=60)
     with pytest.raises(InvalidRequestError, match="was erased"):
         client.revert(agent_id, mistake)
     with pytest.raises(InvalidRequestError, match="was erased"):
-        client.restore(agent_id, first)
+        client.rollback(agent_id, first)
     assert client.get(agent_id, "name") == "Eve"
 
 
@@ -86,12 +86,12 @@ def test_rollback_restores_an_earlier_state(client, agent_id):
     client.put(agent_id, "plan/1", "run")
     client.put(agent_id, "plan/2", "hide")
     client.put(agent_id, "mood", "afraid")
-    assert client.restore(agent_id, point, prefix="plan/", actor="keeper") is not None
+    assert client.rollback(agent_id, point, prefix="plan/", actor="keeper") is not None
     assert client.get(agent_id, "plan/1") == "dig"
     assert first in client.explain(agent_id, "plan/1").commits
     assert client.list_keys(agent_id) == ["mood", "plan/1"]
     assert client.get(agent_id, "mood") == "afraid"
-    assert client.restore(agent_id, point, prefix="plan/") is None
+    assert client.rollback(agent_id, point, prefix="plan/") is None
 
 
 def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatch):
@@ -106,10 +106,10 @@ def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatc
 
     monkeypatch.setattr(client, "diff", diff_then_write)
     with pytest.raises(ConflictError, match="plan/2"):
-        client.restore(agent_id, point)
-    assert client.restore(agent_id, point, prefix="plan/1") is not None
+        client.rollback(agent_id, point)
+    assert client.rollback(agent_id, point, prefix="plan/1") is not None
     monkeypatch.undo()
-    client.restore(agent_id, point)
+    client.rollback(agent_id, point)
     assert client.list_keys(agent_id) == ["plan/1"]
 
 
@@ -118,7 +118,7 @@ def test_restored_value_keeps_its_ttl(client, agent_id):
     undone = client.revert(agent_id, client.put(agent_id, "token", "lost"))
     assert client.get_state(agent_id, "token", at=undone).value == "abc"
     eventually(lambda: client.get(agent_id, "token") is None)
-    restored = client.restore(agent_id, first)
+    restored = client.rollback(agent_id, first)
     assert client.get_state(agent_id, "token", at=restored).value == "abc"
     eventually(lambda: client.get(agent_id, "token") is None)
 
@@ -130,6 +130,6 @@ def test_rollback_larger_than_one_transaction_is_rejected_atomically(client, age
             for number in range(begin, begin + 600):
                 tx.write(agent_id, f"k{number:04}", number)
     with pytest.raises(TooLargeError):
-        client.restore(agent_id, before)
-    assert client.restore(agent_id, before, prefix="k0") is not None
+        client.rollback(agent_id, before)
+    assert client.rollback(agent_id, before, prefix="k0") is not None
     assert client.list_keys(agent_id, limit=2) == ["first", "k1000"]

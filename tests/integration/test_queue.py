@@ -70,7 +70,7 @@ def test_task_is_released_immediately_if_claiming_fails(client, agent_id, monkey
     with pytest.raises(NoLeaderError):
         queue.claim()
     monkeypatch.undo()
-    assert client.leases(agent_id) == []
+    assert client.list_leases(agent_id) == []
     assert queue.claim().value == "late"
 
 
@@ -78,7 +78,7 @@ def test_worker_that_lost_its_lease_cannot_complete_the_task(client, agent_id):
     queue = Queue(client, agent_id)
     queue.put("slow")
     task = queue.claim()
-    client.end_lease(agent_id, task.key)
+    client.revoke_lease(agent_id, task.key)
     tx = client.begin_transaction()
     tx.write(agent_id, "result", "late")
     task.done(tx)
@@ -105,5 +105,5 @@ def test_task_of_a_dead_worker_is_redelivered(cluster, client, agent_id):
     command = [sys.executable, "-c", WORKER, agent_id]
     dead = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (dead.stdout, dead.returncode) == ("important\n", -signal.SIGKILL)
-    task = queue.claim(wait_s=60)
+    task = queue.claim(timeout=60)
     assert (task.value, task.attempt) == ("important", 2)

@@ -98,7 +98,7 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
         members.add(client, other)
         with client.begin_transaction() as tx:
             tx.write("scout", "step", "on two nodes")
-        status = client.cluster_status()
+        status = client.cluster.status()
         assert [member.name for member in status.members] == ["n1", "n2"]
         assert status.cluster_id not in inspection.stdout
 

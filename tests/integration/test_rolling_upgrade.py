@@ -75,9 +75,9 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         members.transfer_leadership(client, "n2")
         expected = f"the cluster has {LEVEL - 1}; nothing was written: run a newer release on n3"
         eventually(lambda: write_twice(cluster, 1).endswith(expected), what="an error naming n3")
-        last_before = client.cluster_status().commit_ts
+        last_before = client.cluster.status().commit_ts
         upgrade(cluster, 3)
-        eventually(lambda: client.cluster_status().level == LEVEL, what="the level raised")
+        eventually(lambda: client.cluster.status().level == LEVEL, what="the level raised")
         first_after = client.put("marks", "raised", True)
         # The leader may have changed; retrying is safe because the op ID is the same.
         eventually(lambda: write_twice(cluster, 2) == "", what="the new action to be accepted")
@@ -142,4 +142,4 @@ def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
         replacements=replacements,
     )
     with cluster.client() as client:
-        eventually(lambda: client.cluster_status().level == LEVEL, what="the level raised")
+        eventually(lambda: client.cluster.status().level == LEVEL, what="the level raised")

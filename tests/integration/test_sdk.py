@@ -15,10 +15,10 @@ from statehouse.testing import LocalCluster
 
 from statehouse import (
     ConflictError,
-    FuturePointError,
     Leader,
     MembershipError,
     OutcomeUnknownError,
+    PointOutOfRangeError,
     Statehouse,
     TooLargeError,
     TransactionAbortedError,
@@ -104,7 +104,7 @@ class TestValuesAndPoints:
         assert client.read_state_at(agent_id, "k", second).value == "new"
         assert not client.read_state_at(agent_id, "k", before).exists
         assert client.snapshot(agent_id, at=first).records["k"].value == "old"
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             client.get_state(agent_id, "k", at=second + 1_000_000)
 
     def test_replay_accepts_an_end_beyond_the_last_commit(self, client: Statehouse, agent_id: str):
@@ -150,7 +150,7 @@ class TestValuesAndPoints:
 class TestConcurrency:
     def test_concurrent_increments_are_not_lost(self, client: Statehouse, agent_id: str):
         def add(tx):
-            tx.write(agent_id, "n", (tx.get(agent_id, "n").value or 0) + 1)
+            tx.write(agent_id, "n", (tx.get(agent_id, "n") or 0) + 1)
 
         def work():
             for _ in range(15):
@@ -248,7 +248,7 @@ class TestClusterOperations:
         self, client: Statehouse, cluster: LocalCluster
     ):
         def read_statuses() -> list[NodeStatus]:
-            statuses = [client.cluster_status(node.client_address) for node in cluster.nodes]
+            statuses = [client.cluster.status(node.client_address) for node in cluster.nodes]
             # Leadership may change between two responses.
             assert sorted(status.role for status in statuses) == ["follower", "follower", "leader"]
             return statuses
@@ -268,7 +268,7 @@ class TestClusterOperations:
 
             def transfer() -> Leader | None:
                 with suppress(MembershipError):  # the error says to retry
-                    return client.transfer_leadership(successor)
+                    return client.cluster.transfer_leadership(successor)
 
             assert eventually(transfer).name == successor
             assert eventually(transfer).name == successor

@@ -102,18 +102,18 @@ def test_certificates_and_ca_are_rotated_while_clients_write(machines):
     machines.run_section(PAGE, slice(1, 2))
     with BackgroundWriters(machines) as writers, client(machines) as admin:
         writers.wait_for_progress()
-        before = admin.cluster_status()
+        before = admin.cluster.status()
         # The running nodes and clients read the same files that these commands replace.
         machines.run_section(PAGE, slice(2, 4))
         for name in ("n1", "n2", "n3"):
             # New connections need a certificate from the new CA.
             eventually(
-                lambda: all(member.connected for member in admin.cluster_status().members),
+                lambda: all(member.connected for member in admin.cluster.status().members),
                 what="all nodes to reconnect",
             )
             members.transfer_leadership(admin, name)
             writers.wait_for_progress()
-        assert admin.cluster_status().certificate_issuer != before.certificate_issuer
+        assert admin.cluster.status().certificate_issuer != before.certificate_issuer
     with client(machines) as reader:
         for name, written in writers.written.items():
             keys = {"admin": "step", "ada": "leap"}
@@ -132,7 +132,7 @@ def test_new_member_joins_over_tls_and_is_rejected_after_removal(machines):
         admin.put("member", "goal", "water")
         members.add(admin, machines.nodes[3].peer_address)
         assert admin.get_state("member", "goal").value == "water"
-        status = eventually(partial(admin.cluster_status, machines.nodes[3].client_address))
+        status = eventually(partial(admin.cluster.status, machines.nodes[3].client_address))
         assert status.name == "n4"
         members.remove(admin, "n4")
     hello = Hello("raft", "n4", status.node_uuid, status.cluster_id, "", "")
@@ -208,9 +208,9 @@ def test_client_port_accepts_only_valid_user_certificates(machines, tmp_path, ca
 def stable_leader(machines, admin):
     """Assert that no election happens inside the block, unless a node stalled."""
     with StallDetector(machines.folder, machines.pids()) as detector:
-        term = admin.cluster_status().term
+        term = admin.cluster.status().term
         yield
-        after = admin.cluster_status().term
+        after = admin.cluster.status().term
     assert after == term or detector.stalled
 
 

@@ -11,13 +11,12 @@ import pytest
 from statehouse.testing import LocalCluster
 
 from statehouse import (
-    BeforeBeginningError,
-    FuturePointError,
     Head,
     HistoryRewrittenError,
     InvalidRequestError,
-    LabelMark,
+    LabelChange,
     LabelNotFoundError,
+    PointOutOfRangeError,
     Statehouse,
     check_events,
     replay_state,
@@ -77,11 +76,11 @@ class TestAsOf:
         client.label(agent_id, "b", first)
         client.label(agent_id, "a")
         client.label(agent_id, "b")
-        labels = client.labels(agent_id)
+        labels = client.list_labels(agent_id)
         assert [(label.name, label.version) for label in labels] == [("a", 1), ("b", 2)]
         assert labels[1].commit_ts > first
         client.delete_label(agent_id, "b")
-        assert [label.name for label in client.labels(agent_id)] == ["a"]
+        assert [label.name for label in client.list_labels(agent_id)] == ["a"]
         with pytest.raises(LabelNotFoundError, match="b"):
             client.delete_label(agent_id, "b")
         marks = [
@@ -96,7 +95,7 @@ class TestAsOf:
             ("b", True),
             ("b", False),
         ]
-        assert all(isinstance(mark, LabelMark) for mark in marks)
+        assert all(isinstance(mark, LabelChange) for mark in marks)
         assert client.list_keys(agent_id) == ["k"]
 
     def test_a_transaction_can_set_a_label(self, client, agent_id):
@@ -108,13 +107,13 @@ class TestAsOf:
 
     def test_invalid_points_raise_specific_errors(self, client, agent_id):
         put(client, agent_id, "k", 1)
-        invalid_points = {
-            FuturePointError: 10**12,
-            BeforeBeginningError: datetime(2020, 1, 1, tzinfo=UTC),
-            LabelNotFoundError: "no-such-label",
-            InvalidRequestError: datetime(2020, 1, 1),
-        }
-        for kind, at in invalid_points.items():
+        invalid_points = [
+            (PointOutOfRangeError, 10**12),
+            (PointOutOfRangeError, datetime(2020, 1, 1, tzinfo=UTC)),
+            (LabelNotFoundError, "no-such-label"),
+            (InvalidRequestError, datetime(2020, 1, 1)),
+        ]
+        for kind, at in invalid_points:
             for call in (
                 lambda at=at: client.get_state(agent_id, "k", at=at),
                 lambda at=at: client.as_of(at, agent_id),
@@ -126,7 +125,7 @@ class TestAsOf:
             ):
                 with pytest.raises(kind):
                     call()
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             client.as_of(datetime.now(UTC) + timedelta(days=1))
         assert values_of(client, agent_id, at=0) == {}
 
@@ -144,7 +143,7 @@ class TestKeyHistory:
         ]
         assert (versions[0].metadata.actor, versions[2].metadata.run_id) == ("x", "r")
         assert {(item.agent_id, item.key) for item in versions} == {(agent_id, "k")}
-        newest = client.history(agent_id, "k", newest_first=True, limit=2)
+        newest = client.history(agent_id, "k", reverse=True, limit=2)
         assert [item.version for item in newest] == [3, 2]
         bounded = client.history(
             agent_id, "k", start_ts=versions[1].commit_ts, end_ts=versions[1].committed_at
@@ -180,7 +179,7 @@ class TestProvenance:
         question = put(client, agent_id, "question", "where", actor="human")
         fact = put(client, agent_id, "fact", {"water": "south"}, tool_call_id="t")
         with client.begin_transaction(actor="planner", caused_by=question) as tx:
-            where = tx.get(agent_id, "fact").value["water"]
+            where = tx.get(agent_id, "fact")["water"]
             tx.get(agent_id, "veto")
             tx.write(agent_id, "plan", where)
             tx.write(agent_id, "secret", "not asked about")
@@ -268,11 +267,11 @@ class TestVerification:
         with client.begin_transaction() as tx:
             pass
         client.label(agent_id, "then", tx.commit_ts)
-        new = client.prove_extension(old)
+        new = client.verify_consistency(old)
         assert new.commit_ts > points[-1]
-        assert client.prove_extension(Head(0, bytes(32))).commit_ts >= new.commit_ts
+        assert client.verify_consistency(Head(0, bytes(32))).commit_ts >= new.commit_ts
         with pytest.raises(HistoryRewrittenError) as raised:
-            client.prove_extension(Head(old.commit_ts, b"\x01" * 32))
+            client.verify_consistency(Head(old.commit_ts, b"\x01" * 32))
         assert raised.value.commit_ts == old.commit_ts + 1
 
     def test_proofs_hold_for_an_agent_and_for_a_fork(self, client, agent_id):

@@ -12,8 +12,8 @@ from statehouse.testing import LocalCluster
 from statehouse import (
     ConflictError,
     CursorMovedError,
-    FuturePointError,
     NotFoundError,
+    PointOutOfRangeError,
     Progress,
     Statehouse,
 )
@@ -63,7 +63,7 @@ class TestWatch:
         watch.close()
 
     def test_future_start_is_rejected(self, client, agent_id):
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             next(client.watch(agent_id, after=10**12))
 
 
@@ -81,7 +81,7 @@ class TestSubscriptions:
         with client.subscribe(agent_id, agent_id) as subscription:
             seen = [event.commit_ts for event in itertools.islice(subscription, 2)]
         assert seen == points[2:]
-        (cursor,) = [entry for entry in client.cursors() if entry.name == agent_id]
+        (cursor,) = [entry for entry in client.list_cursors() if entry.name == agent_id]
         assert (cursor.position, cursor.agent_id) == (points[1], agent_id)
         client.delete_cursor(agent_id)
         with pytest.raises(NotFoundError):
@@ -105,7 +105,7 @@ class TestSubscriptions:
         def count(subscription, limit):
             for event in itertools.islice(subscription, limit):
                 with client.begin_transaction() as tx:
-                    tx.write(counter, "n", (tx.get(counter, "n").value or 0) + 1)
+                    tx.write(counter, "n", (tx.get(counter, "n") or 0) + 1)
                     tx.acknowledge(subscription, event)
 
         first = client.subscribe(agent_id, agent_id, start=0)

@@ -40,7 +40,7 @@ def reconnect_all(cluster: SecureCluster, count: int) -> float:
     with cluster.client() as admin, StallDetector(cluster.folder, pids) as detector:
         before = eventually(lambda: _status_of_leader(admin))
         served_s = asyncio.run(_read_concurrently(before.address, cluster.credentials(), count))
-        after = admin.cluster_status()
+        after = admin.cluster.status()
     same_leader = (after.leader_name, after.term) == (before.leader_name, before.term)
     assert same_leader or detector.stalled
     return served_s
@@ -48,8 +48,8 @@ def reconnect_all(cluster: SecureCluster, count: int) -> float:
 
 def _status_of_leader(admin: Statehouse) -> NodeStatus | None:
     """Return the leader's status, or None while the leader is unknown."""
-    address = admin.cluster_status().leader_address
-    status = admin.cluster_status(address) if address else None
+    address = admin.cluster.status().leader_address
+    status = admin.cluster.status(address) if address else None
     return status if status and status.role == "leader" else None
 
 
@@ -81,11 +81,11 @@ def reconnect_after_failover(folder: Path, count: int) -> float:
     with SecureCluster(folder) as cluster:
         with cluster.client() as admin:
             admin.put(KEY["agent_id"], KEY["key"], "water")
-            first = admin.cluster_status().leader_name
+            first = admin.cluster.status().leader_name
             next(node for node in cluster.nodes if node.name == first).signal(signal.SIGKILL)
             # Only the new leader can acknowledge this.
             admin.put(KEY["agent_id"], KEY["key"], "food")
-            eventually(lambda: admin.cluster_status().leader_name not in ("", first))
+            eventually(lambda: admin.cluster.status().leader_name not in ("", first))
         return reconnect_all(cluster, count)
 
 

@@ -80,7 +80,7 @@ class Node:
             contextlib.suppress(StatehouseError),
             Statehouse(self.client_address, timeout=2) as client,
         ):
-            return client.cluster_status(self.client_address)
+            return client.cluster.status(self.client_address)
         return None
 
 

@@ -163,9 +163,7 @@ def _client(site: Site) -> Statehouse:
 
 def _write(site: Site) -> None:
     with _client(site) as client:
-        client.transact(
-            lambda tx: tx.write("life", "step", (tx.get("life", "step").value or 0) + 1)
-        )
+        client.transact(lambda tx: tx.write("life", "step", (tx.get("life", "step") or 0) + 1))
 
 
 def _add(site: Site, node: Node) -> None:

@@ -85,9 +85,11 @@ class Scenario:
 
     def add_user(self):
         admin = self.steps.admin = self.connect(self.admin_file)
-        admin.set_role("tenant", [Grant.on("default/b*", "read", "write", "erase")])
-        admin.set_user("limited", ["tenant"])
-        self.limited_file.write_text(admin.credentials_with(admin.new_token("limited")))
+        admin.auth.set_role("tenant", [Grant.on("default/b*", "read", "write", "erase")])
+        admin.auth.set_user("limited", ["tenant"])
+        self.limited_file.write_text(
+            admin.auth.export_credentials(admin.auth.create_token("limited"))
+        )
         self.steps.limited = self.connect(self.limited_file)
         self.steps.adopt()
 
@@ -192,7 +194,7 @@ class Scenario:
         }
         steps.log("morning; values that expire:", due)
         eventually(lambda: not any(steps.admin.get_state(*name).exists for name in due))
-        eventually(lambda: not (is_restored and steps.admin.leases()))
+        eventually(lambda: not (is_restored and steps.admin.list_leases()))
         model.horizon = model.commit_ts
         for operation in steps.adopt():
             name = operation.agent_id, operation.key
@@ -211,7 +213,7 @@ class Scenario:
     def search_files(self):
         model, admin = self.steps.model, self.steps.admin
         last_erasure = max(model.erased.values(), default=0)
-        eventually(lambda: admin.cluster_status().erased_through >= last_erasure)
+        eventually(lambda: admin.cluster.status().erased_through >= last_erasure)
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
         found = texts_in_files(self.node.directory / self.node.data, erased | live)

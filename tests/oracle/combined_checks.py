@@ -6,6 +6,7 @@ import json
 import re
 from contextlib import contextmanager
 
+import statehouse.models
 from statehouse_server.core import system_records
 from statehouse_server.core.model import Kind, Operation
 from statehouse_server.core.system_records import access
@@ -42,10 +43,10 @@ def operation_of(operation):
             return writing.delete(operation.key, **names)
         case None:
             return writing.write(operation.key, json.dumps(operation.value).encode(), **names)
-        case statehouse.UserMark() | statehouse.RoleMark():
+        case statehouse.models.UserChange() | statehouse.models.RoleChange():
             key = f"{mark.kind}/{mark.name}"
             return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
-        case statehouse.ErasureMark():
+        case statehouse.models.ErasureChange():
             return writing.mark(system_records.Erasure(mark.key, mark.prefix, mark.before), **names)
     kind = getattr(system_records, type(mark).__name__.removesuffix("Mark"))
     fields = {name: getattr(mark, name) for name in kind.__struct_fields__}
@@ -197,10 +198,10 @@ def check_marks(client, model, agent, visible):
     last = model.commit_ts
     check(
         f"labels of {agent!r}",
-        {label.name: label.commit_ts for label in client.labels(agent)},
+        {label.name: label.commit_ts for label in client.list_labels(agent)},
         {label.name: label.commit_ts for label in model.labels(NAMESPACE, agent, last)},
     )
-    held = {lease.name: lease.commit_ts for lease in client.leases(agent)}
+    held = {lease.name: lease.commit_ts for lease in client.list_leases(agent)}
     check(f"leases of {agent!r}", held, model.leases(agent))
     if model.exists(agent):
         lineage = client.lineage(agent)

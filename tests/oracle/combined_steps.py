@@ -52,7 +52,7 @@ ERRORS = {
     Reason.AGENT_EXISTS: sdk.AgentExistsError,
     Reason.AGENT_NOT_FOUND: sdk.AgentNotFoundError,
     Reason.LABEL_NOT_FOUND: sdk.LabelNotFoundError,
-    Reason.NOT_A_NUMBER: sdk.NotANumberError,
+    Reason.NOT_A_NUMBER: sdk.NotAnIntegerError,
 }
 REJECTED = object()
 
@@ -225,7 +225,7 @@ class Steps:
             return writing.delete(key, agent=agent)
         if kind == "add":
             key = COUNTER if self.chance(0.9) else key
-            tx.add(agent, key, 3, ttl=ttl)
+            tx.increment(agent, key, 3, ttl=ttl)
             return writing.add(key, 3, **options)
         value = {"shade": self.random.randrange(2), "text": self.text()}
         value = self.random.randrange(1000) if key == COUNTER else value
@@ -269,7 +269,7 @@ class Steps:
         if is_scan:
             check("scan in a transaction", checks.summaries(tx.scan_prefix(agent, prefix)), before)
         else:
-            check("get in a transaction", tx.get(agent, key).value, model.state(agent).get(key))
+            check("get in a transaction", tx.get(agent, key), model.state(agent).get(key))
         step = self.random.choice([self.write, self.write, self.erase, self.replace, self.restore])
         step(agent)
         is_touched = any(
@@ -320,11 +320,11 @@ class Steps:
 
     def set_rule(self):
         agents, keys = self.random.choice(["", "", "a", "b"]), self.random.choice(["", "", "k"])
-        versions, keep_for = self.random.choice([(1, 0), (1, 0), (2, 0), (0, 3600), (0, 0)])
-        rule = system_records.Rule(agents, keys, versions, keep_for * 10**6)
+        versions, max_age = self.random.choice([(1, 0), (1, 0), (2, 0), (0, 3600), (0, 0)])
+        rule = system_records.Rule(agents, keys, versions, max_age * 10**6)
         self.log(rule)
         self.node.skip_log()
-        self.admin.set_retention(agents=agents, keys=keys, versions=versions, keep_for=keep_for)
+        self.admin.set_retention(agents=agents, keys=keys, versions=versions, max_age=max_age)
         self.model.commit(writing.mark(rule))
         self.wait_for_retention()
 
@@ -343,7 +343,7 @@ class Steps:
         must = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
         self.log("restore", agent, "at", at, repr(prefix))
         client, may = self.client(agent), self.trimmed(agent, at)
-        result = self.attempt(lambda: client.restore(agent, at, prefix=prefix), must, may)
+        result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), must, may)
         if result is not REJECTED:
             self._check_copies("restore", self.adopt_copies(agent, agent, at), expected)
 
@@ -396,7 +396,7 @@ class Steps:
         self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
         taken = [*plan.written, *(plan.conflicts if choice == "source" else ())]
         expected = {change.key: model.state(source).get(change.key) for change in taken}
-        is_committed = merge(choose=choice).commit_ts is not None
+        is_committed = merge(strategy=choice).commit_ts is not None
         self._check_copies("merge", self.adopt_copies(target, source, model.commit_ts), expected)
         if is_committed:
             model.note_merge(source, target, prefix)
@@ -461,7 +461,7 @@ class Steps:
             f"{plan.version_count} versions in the dry run; it covers {sorted(covered)}",
         )
         check("keys missing from the dry run", {key for _, key, *_ in kept} - {*plan.keys}, set())
-        result = erase(wait_s=0)
+        result = erase(timeout=0)
         self._adopt_erasure(agent, mark, result, options)
         self._check_remaining(agent, mark, result, self.visible(client))
         check(
@@ -517,7 +517,7 @@ class Steps:
 
     def take(self, lease, agent, name):
         held = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
-        if self.attempt(lease.take, held) is REJECTED:
+        if self.attempt(lease.acquire, held) is REJECTED:
             return False
         mark = system_records.Lease(name, "worker", LEASE_TTL_S * 10**6)
         self.model.commit(writing.mark(mark, agent=agent))
@@ -531,7 +531,7 @@ class Steps:
         if action == "take" or not self.leases:
             agent, name = self.agent(), self.random.choice("pq")
             self.log("take lease", agent, name)
-            lease = self.client(agent).lease(agent, name, LEASE_TTL_S, wait_s=0, holder="worker")
+            lease = self.client(agent).lease(agent, name, LEASE_TTL_S, timeout=0, holder="worker")
             if self.take(lease, agent, name):
                 self.leases[agent, name, model.commit_ts] = lease
             return
@@ -539,7 +539,7 @@ class Steps:
         self.log(action, "lease", agent, name, "of commit", taken_at)
         if action == "end":
             lost = [] if name in model.leases(agent) else [sdk.LeaseLostError]
-            if self.attempt(lambda: self.admin.end_lease(agent, name), lost) is not REJECTED:
+            if self.attempt(lambda: self.admin.revoke_lease(agent, name), lost) is not REJECTED:
                 model.commit(writing.mark(system_records.Lease(name), agent=agent))
             return
 
@@ -560,7 +560,7 @@ class Steps:
         self.attempt(lambda: admin.remove_agent(agent), stale)
         self.put(lambda value: admin.put(agent, "inbox/1", value), agent, "inbox/1")
         self.put(lambda value: claim.put("k", value), agent, "k")
-        claim.give_back()
+        claim.release()
         self.model.commit(writing.mark(system_records.Lease(""), agent=agent))
 
     def effect(self):
@@ -603,7 +603,7 @@ class Steps:
             require(is_unknown, f"{outcome!r}; its records: {records}")
             if self.chance(0.5):
                 self.log("end the effect")
-                client.end_effect(agent, outcome.effect, result=result)
+                client.resolve_effect(agent, outcome.effect, result=result)
                 self.adopt()
                 check("the settled effect", client.effect(agent, "run", name, action), result)
         else:
@@ -661,7 +661,7 @@ class Steps:
         }
         for name in self.random.sample(list(calls), 3):
             self.log("as the limited user:", name, other, own)
-            self.attempt(calls[name], [sdk.NotPermittedError])
+            self.attempt(calls[name], [sdk.PermissionDeniedError])
 
 
 def _is_selected(version, erasure, before):

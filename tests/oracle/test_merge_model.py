@@ -93,7 +93,7 @@ class History:
             if is_conflict(one, other) and key not in reported:
                 assert self.is_left_as_it_was(one, other), f"{key} of {names}: nobody was asked"
         decision = self.random.choice(["source", "target"])
-        await self.client.merge(*names, choose=decision, **how)
+        await self.client.merge(*names, strategy=decision, **how)
         for key in keys:
             self.changes += 1
             one, other = source.cell(key), target.cell(key)

@@ -211,7 +211,7 @@ class User:
             word = "unknown"
         elif isinstance(result, errors.ConflictError):
             word, operation.outcome, operation.conflict = "conflict", FAILED, True
-        elif isinstance(result, errors.NotANumberError):
+        elif isinstance(result, errors.NotAnIntegerError):
             word, operation.outcome = "no number", FAILED
             self._world.tallies.refused(operation.txn_id)
         elif isinstance(result, errors.TransactionError):

@@ -46,12 +46,20 @@ class AsyncAsOf:
         """The commit with the hash of all history up to it."""
         return self._head
 
-    async def get_state(self, agent_id: str, key: str, namespace: str | None = None) -> StateResult:
+    async def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """The value of the key, or `default`."""
+        return await self._client.get(agent_id, key, default, **self._here(namespace))
+
+    async def get_state(
+        self, agent_id: str, key: str, *, namespace: str | None = None
+    ) -> StateResult:
         """The key as it was."""
         return await self._client.get_state(agent_id, key, **self._here(namespace))
 
     async def get_many(
-        self, agent_id: str, keys: Iterable[str], namespace: str | None = None
+        self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
     ) -> dict[str, StateResult]:
         """Several keys as they were, in the given order; missing ones included."""
         return await self._client.get_many(agent_id, keys, **self._here(namespace))
@@ -75,8 +83,8 @@ class AsyncAsOf:
         self,
         agent_id: str,
         prefix: str,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
@@ -104,7 +112,7 @@ class AsyncAsOf:
         *,
         start_ts: At | None = None,
         after_version: int | None = None,
-        newest_first: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
         namespace: str | None = None,
     ) -> AsyncIterator[KeyVersion]:
@@ -114,7 +122,7 @@ class AsyncAsOf:
             key,
             start_ts=start_ts,
             after_version=after_version,
-            newest_first=newest_first,
+            reverse=reverse,
             limit=limit,
             **self._here(namespace, "end_ts"),
         )

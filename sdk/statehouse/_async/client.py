@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
@@ -11,8 +12,9 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import config
 from statehouse._async import undo
-from statehouse._async.access import AsyncAccessControl
 from statehouse._async.as_of import AsyncAsOf
+from statehouse._async.auth import AsyncAuth
+from statehouse._async.cluster import AsyncCluster
 from statehouse._async.effects import AsyncEffects
 from statehouse._async.leases import AsyncClaim, AsyncLease
 from statehouse._async.reads import AsyncReads
@@ -22,20 +24,13 @@ from statehouse._session.drivers import AwaitingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_wait_s
-from statehouse.errors import ConflictError, CursorMovedError, NotFoundError
+from statehouse.errors import ConflictError, CursorMovedError, InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
     from datetime import timedelta
     from os import PathLike
 
-    from statehouse.models.cluster import (
-        AddProgress,
-        Leader,
-        Member,
-        NodeStatus,
-        StateCopy,
-    )
     from statehouse.models.events import MetadataFields, TransactionFields
     from statehouse.models.leases import LeaseHolder
     from statehouse.models.state import At
@@ -45,7 +40,7 @@ Request = TypeVar("Request")
 Result = TypeVar("Result")
 
 
-class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
+class AsyncStatehouse(AsyncReads, AsyncEffects):
     """A client of one cluster; make one and share it among all tasks of an event loop.
 
         async with AsyncStatehouse("localhost:50051") as client:
@@ -72,13 +67,15 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         self,
         url: str | Sequence[str] | None = None,
         namespace: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         *,
         credentials: str | PathLike[str] | None = None,
         tracing: bool | None = None,
     ) -> None:
         self._config = config.resolve(url, namespace, timeout, os.environ, credentials, tracing)
         self._session = open_session(AwaitingSession, self._config)
+        self.auth = AsyncAuth(self._session, self._config)
+        self.cluster = AsyncCluster(self._session)
 
     @property
     def timeout(self) -> float:
@@ -93,33 +90,8 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
 
     async def version(self) -> tuple[str, str]:
         """The version and the git sha of one node."""
-        status = await self.cluster_status()
+        status = await self.cluster.status()
         return status.version, status.git_sha
-
-    async def cluster_status(self, address: str | None = None) -> NodeStatus:
-        """The state of the node at this address, or of any node, and its view of the cluster."""
-        return await self._session.run(cluster.status, address)
-
-    def add_member(self, peer_address: str) -> AsyncIterator[AddProgress]:
-        """Adds the node at this peer address; yields progress until it votes."""
-        return self._session.iterate(cluster.add_member, peer_address)
-
-    async def remove_member(self, name: str) -> list[Member]:
-        """Removes a member; returns those that remain."""
-        return await self._session.run(cluster.remove_member, name)
-
-    def copy_state(
-        self, address: str, known: Collection[bytes] = ()
-    ) -> AsyncIterator[StateCopy | bytes]:
-        """Copies the state of one node: yields what it copies, then the bytes of the files.
-
-        known: fingerprints of tables to leave out. `statehousectl backup` makes a file of it.
-        """
-        return self._session.iterate(cluster.copy_state, address, known)
-
-    async def transfer_leadership(self, name: str | None = None) -> Leader:
-        """Makes this member, or the most up-to-date one, the leader; returns the new leader."""
-        return await self._session.run(cluster.transfer_leadership, name)
 
     # -- transactions ---------------------------------------------------------------------------
 
@@ -128,6 +100,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         timeout_ms: int | None = None,
         namespace: str | None = None,
         *,
+        timeout: float | timedelta | None = None,
         actor: str = "",
         reason: str = "",
         run_id: str = "",
@@ -142,6 +115,10 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         the event: who, why, in which run, by which tool call, caused by which earlier commit_ts,
         and free-form strings.
         """
+        if timeout is not None:
+            if timeout_ms is not None:
+                raise InvalidRequestError("pass timeout or timeout_ms, not both")
+            timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
         return AsyncTransaction(
             self._session, self._namespace(namespace), timeout_ms, metadata, verified
@@ -152,7 +129,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         fn: Callable[[AsyncTransaction], Awaitable[Result]],
         *,
         attempts: int = TRANSACT_ATTEMPTS,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         namespace: str | None = None,
         **metadata: Unpack[TransactionFields],
     ) -> Result:
@@ -162,7 +139,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         one commit_ts. fn may run several times, so it must have no other effect. When `attempts`
         or `timeout` (seconds) are used up, raises the last ConflictError; any other error at once.
         """
-        timeout_s = self.timeout if timeout is None else checked_wait_s(timeout, "timeout")
+        timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
         while True:
             try:
@@ -182,8 +159,8 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         agent_id: str,
         key: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -200,6 +177,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         self,
         agent_id: str,
         key: str,
+        *,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -213,8 +191,8 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         agent_id: str,
         prefix: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> str:
@@ -223,13 +201,13 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
             tx.append(agent_id, prefix, value, ttl=ttl)
         return str(tx.results[0])
 
-    async def add(
+    async def increment(
         self,
         agent_id: str,
         key: str,
-        number: int = 1,
-        namespace: str | None = None,
+        amount: int = 1,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -239,7 +217,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
             NotFoundError: It committed, but the key was erased before a retry could get the sum.
         """
         async with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.add(agent_id, key, number, ttl=ttl)
+            tx.increment(agent_id, key, amount, ttl=ttl)
         if tx.results[0] is None:
             raise NotFoundError(
                 f"the add to key {key!r} committed at commit_ts {tx.commit_ts}, but its sum was "
@@ -252,8 +230,8 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         agent_id: str,
         key: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> bool:
@@ -277,7 +255,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         """
         return await undo.revert(self, agent_id, commit_ts, namespace, metadata)
 
-    async def restore(
+    async def rollback(
         self,
         agent_id: str,
         at: At,
@@ -292,7 +270,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         Raises ConflictError if such keys are written to meanwhile, TooLargeError if they do not fit
         into one transaction, ManagedKeyError if it would corrupt an integration's data.
         """
-        return await undo.restore(self, agent_id, at, prefix, namespace, metadata)
+        return await undo.rollback(self, agent_id, at, prefix, namespace, metadata)
 
     # -- leases ---------------------------------------------------------------------------------
 
@@ -302,25 +280,25 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         name: str,
         ttl: float | timedelta = 10.0,
         *,
-        wait_s: float | None = None,
+        timeout: float | timedelta | None = None,
         holder: str | None = None,
         namespace: str | None = None,
     ) -> AsyncLease:
         """A name of the agent that one holder has at a time; ``async with`` takes it.
 
-        ttl: seconds after which it ends if its holder is silent. wait_s: how long to wait for
+        ttl: seconds after which it ends if its holder is silent. timeout: how long to wait for
         another holder, by default the client's timeout; then LeaseHeldError is raised. holder: what
         others are told, by default this host and process.
         """
         name = checked_name(name, "name")
-        return AsyncLease(self, agent_id, name, ttl, wait_s, holder, namespace)
+        return AsyncLease(self, agent_id, name, ttl, timeout, holder, namespace)
 
     def claim(
         self,
         agent_id: str,
         ttl: float | timedelta = 10.0,
         *,
-        wait_s: float | None = None,
+        timeout: float | timedelta | None = None,
         holder: str | None = None,
         namespace: str | None = None,
     ) -> AsyncClaim:
@@ -328,9 +306,9 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
 
         Others get StaleOwnerError, but may write keys that begin with ``inbox/``.
         """
-        return AsyncClaim(self, agent_id, "", ttl, wait_s, holder, namespace)
+        return AsyncClaim(self, agent_id, "", ttl, timeout, holder, namespace)
 
-    async def leases(
+    async def list_leases(
         self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
     ) -> list[LeaseHolder]:
         """Who holds what now: of one agent, or of all in the namespace."""
@@ -338,7 +316,7 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
         request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
         return await self._session.run(reads.items, request, "leases")
 
-    async def end_lease(
+    async def revoke_lease(
         self,
         agent_id: str,
         name: str = "",
@@ -358,20 +336,20 @@ class AsyncStatehouse(AsyncReads, AsyncAccessControl, AsyncEffects):
 
     async def as_of(
         self,
-        t: At | None,
+        at: At | None,
         agent_id: str | None = None,
         *,
         namespace: str | None = None,
         stale: bool = False,
     ) -> AsyncAsOf:
-        """A read-only view of everything as it was at `t` (None: now).
+        """A read-only view of everything as it was at `at` (None: now).
 
-        agent_id: the agent that has the label `t`. stale: any node may answer this and all reads of
-        the view, so it works without a majority. Raises FuturePointError, BeforeBeginningError,
+        agent_id: the agent that has the label `at`. stale: any node may answer this and all reads
+        of the view, so it works without a majority. Raises PointOutOfRangeError,
         LabelNotFoundError.
         """
         namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, t, stale=stale)
+        request = requests.resolve(namespace, agent_id, at, stale=stale)
         head = await self._session.run(history.resolve, request)
         return AsyncAsOf(self, head, namespace, stale=stale)
 

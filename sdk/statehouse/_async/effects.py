@@ -28,6 +28,7 @@ from statehouse.models.history import Lineage
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
+    from datetime import timedelta
     from typing import Literal
 
     from statehouse._async.client import AsyncStatehouse
@@ -56,7 +57,7 @@ class AsyncEffects:
         arguments: Any = None,
         unknown: Unknown = None,
         failures: tuple[type[Exception], ...] = (),
-        ttl: float = 10.0,
+        ttl: float | timedelta = 10.0,
         namespace: str | None = None,
     ) -> Any:
         """Runs an action once for this agent, run, name and key.
@@ -83,7 +84,7 @@ class AsyncEffects:
 
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
-            EffectUnknownError: The outcome is not on record; settle it with `end_effect`.
+            EffectUnknownError: The outcome is not on record; settle it with `resolve_effect`.
             InvalidRequestError: The effect was begun with other arguments, or `unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
@@ -108,13 +109,13 @@ class AsyncEffects:
             keys = [operation.key for operation in event.operations if operation.mark is None]
             state = event.metadata.extra.get(_STATE, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), state)
-        held = {lease.name for lease in await client.leases(agent_id, namespace=namespace)}
+        held = {lease.name for lease in await client.list_leases(agent_id, namespace=namespace)}
         store = EffectStore(client, agent_id, namespace)
         candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
         effects = [(await store.find(Effect.named(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
-    async def end_effect(
+    async def resolve_effect(
         self,
         agent_id: str,
         effect: Effect,
@@ -163,7 +164,7 @@ class EffectStore:
         action: Action,
         unknown: Unknown,
         failures: tuple[type[Exception], ...],
-        ttl: float,
+        ttl: float | timedelta,
     ) -> Any:
         """Runs the action unless the effect has ended; returns its result."""
         if not (unknown is None or unknown == "again" or callable(unknown)):
@@ -175,13 +176,13 @@ class EffectStore:
             _check_arguments(known, effect)
             return _outcome_of(known)
         lease = self._client.lease(self._agent_id, effect.place, ttl, namespace=self._namespace)
-        await lease.take()
+        await lease.acquire()
         try:
             with self._client._session.keep_alive(leases.renew, lease, *self._claims):
                 return await self._attempt(effect, action, unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
-                await lease.give_back()
+                await lease.release()
 
     async def settle(self, effect: Effect, result: Any, error: str) -> Effect:
         """Records an outcome, unless another attempt began or ended since `effect` was read."""
@@ -219,7 +220,7 @@ class EffectStore:
             self._agent_id,
             effect.place,
             end_ts=end_ts,
-            newest_first=True,
+            reverse=True,
             namespace=self._namespace,
         )
         async with aclosing(cast("AsyncGenerator[KeyVersion, None]", versions)) as newest_first:
@@ -345,12 +346,12 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
     if effect.state == LOST:
         return EffectUnknownError(
             f"{effect} may have finished, but its record was erased or trimmed; it was not run "
-            "again. Find out whether it happened, then record that with `end_effect`",
+            "again. Find out whether it happened, then record that with `resolve_effect`",
             effect,
         )
     return EffectUnknownError(
         f"{effect} began at commit_ts {effect.commit_ts}, and nobody knows whether it happened; "
-        "find out, then record it with `end_effect`, or say what to do by `unknown=`",
+        "find out, then record it with `resolve_effect`, or say what to do by `unknown=`",
         effect,
     )
 

@@ -44,7 +44,7 @@ class AsyncLease(HeldLease):
         agent_id: str,
         name: str,
         ttl: float | timedelta,
-        wait_s: float | None,
+        timeout: float | timedelta | None,
         holder: str | None,
         namespace: str | None,
     ) -> None:
@@ -53,17 +53,17 @@ class AsyncLease(HeldLease):
         holder = f"{socket.gethostname()}:{os.getpid()}" if holder is None else holder
         super().__init__(*names, checked_name(holder, "holder"), ttl_us)
         self._client = client
-        self._wait_s = client.timeout if wait_s is None else checked_wait_s(wait_s)
+        self._wait_s = client.timeout if timeout is None else checked_wait_s(timeout)
         self._stop: Callable[[], object] | None = None
 
-    async def take(self) -> None:
+    async def acquire(self) -> None:
         """Takes the lease; waits for its holder, and raises LeaseHeldError if it does not end."""
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is taken already; give it back first")
         await self._client._session.run(leases.take, self, self._wait_s)
         self._stop = self._client._session.repeat(leases.BRIEF_S, leases.renew, self)
 
-    async def give_back(self) -> None:
+    async def release(self) -> None:
         """Ends the lease at once; raises LeaseLostError or StaleOwnerError if it was lost."""
         if self._stop is None:
             return
@@ -72,12 +72,12 @@ class AsyncLease(HeldLease):
         await self._client._session.run(leases.give_back, self)
 
     async def __aenter__(self) -> Self:
-        await self.take()
+        await self.acquire()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         try:
-            await self.give_back()
+            await self.release()
         except StatehouseError:
             # The exception that ended the block says more.
             if error is None:
@@ -126,8 +126,10 @@ class AsyncClaim(AsyncLease):
         store = EffectStore(self._client, self.agent_id, self.namespace, self)
         return await store.run(effect, action, unknown, failures, ttl)
 
-    async def end_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
-        """Records the outcome of an effect that has none, as `AsyncStatehouse.end_effect`."""
+    async def resolve_effect(
+        self, effect: Effect, *, result: Any = None, error: str = ""
+    ) -> Effect:
+        """Records the outcome of an effect that has none, as `AsyncStatehouse.resolve_effect`."""
         store = EffectStore(self._client, self.agent_id, self.namespace, self)
         return await store.settle(effect, result, error)
 
@@ -156,10 +158,10 @@ class AsyncClaim(AsyncLease):
             self._client, self.agent_id, commit_ts, self.namespace, metadata, self
         )
 
-    async def restore(
+    async def rollback(
         self, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
     ) -> int | None:
-        """Makes the agent's keys what they were, as `AsyncStatehouse.restore`."""
-        return await undo.restore(
+        """Makes the agent's keys what they were, as `AsyncStatehouse.rollback`."""
+        return await undo.rollback(
             self._client, self.agent_id, at, prefix, self.namespace, metadata, self
         )

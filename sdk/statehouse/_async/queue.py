@@ -11,6 +11,8 @@ from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import LeaseHeldError, StatehouseError
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from statehouse._async.client import AsyncStatehouse
     from statehouse._async.leases import AsyncLease
     from statehouse._async.transaction import AsyncTransaction
@@ -27,26 +29,32 @@ class AsyncQueue:
     """
 
     def __init__(
-        self, client: AsyncStatehouse, agent_id: str, *, ttl: float = 10.0, attempts: int = 5
+        self,
+        client: AsyncStatehouse,
+        agent_id: str,
+        *,
+        ttl: float | timedelta = 10.0,
+        attempts: int = 5,
     ) -> None:
         self.client = client
         self.agent_id = agent_id
-        self._ttl_s = ttl
+        self._ttl = ttl
         self._attempts = attempts
 
     async def put(self, task: Any) -> str:
         """Adds a task; returns its key."""
         return await self.client.append(self.agent_id, "tasks/", {"task": task, "attempts": 0})
 
-    async def claim(self, wait_s: float = 0.0) -> AsyncTask | None:
-        """The oldest task that nobody works on; None if there is none within `wait_s`."""
-        give_up_at_s = time.monotonic() + checked_wait_s(wait_s)
+    async def claim(self, timeout: float | timedelta = 0.0) -> AsyncTask | None:
+        """The oldest task that nobody works on; None if there is none within `timeout`."""
+        wait_s = checked_wait_s(timeout)
+        give_up_at_s = time.monotonic() + wait_s
         while (task := await self._next()) is None and time.monotonic() < give_up_at_s:
             await asyncio.sleep(min(_PAUSE_S, wait_s))
         return task
 
     async def _next(self) -> AsyncTask | None:
-        held = {lease.name for lease in await self.client.leases(self.agent_id)}
+        held = {lease.name for lease in await self.client.list_leases(self.agent_id)}
         after = ""
         while page := await self.client.list_keys(
             self.agent_id, prefix="tasks/", limit=_PAGE, after=after
@@ -58,9 +66,9 @@ class AsyncQueue:
         return None
 
     async def _take(self, key: str) -> AsyncTask | None:
-        lease = self.client.lease(self.agent_id, key, ttl=self._ttl_s, wait_s=0)
+        lease = self.client.lease(self.agent_id, key, ttl=self._ttl, timeout=0)
         try:
-            await lease.take()
+            await lease.acquire()
         except LeaseHeldError:
             return None
         task = None
@@ -70,7 +78,7 @@ class AsyncQueue:
             if task is None:
                 # Else this program would go on renewing it, and nobody could take the task.
                 with suppress(StatehouseError):
-                    await lease.give_back()
+                    await lease.release()
         return task
 
     async def _begin(self, key: str, lease: AsyncLease) -> AsyncTask | None:
@@ -116,4 +124,4 @@ class AsyncTask:
     async def __aexit__(self, *_: object) -> None:
         # Lost or not: somebody else may take the task now, unless it is done.
         with suppress(StatehouseError):
-            await self.lease.give_back()
+            await self.lease.release()

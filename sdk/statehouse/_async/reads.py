@@ -34,12 +34,16 @@ class AsyncReads(AsyncRetention):
         agent_id: str,
         key: str,
         default: Any = None,
-        namespace: str | None = None,
         *,
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
         verified: bool | Head = False,
     ) -> Any:
         """The value of the key now; `default` if it holds none. `get_state` tells more."""
-        result = await self.get_state(agent_id, key, namespace, verified=verified)
+        result = await self.get_state(
+            agent_id, key, namespace, at=at, stale=stale, verified=verified
+        )
         return result.value if result.exists else default
 
     async def get_state(
@@ -59,7 +63,7 @@ class AsyncReads(AsyncRetention):
         stale: from any node, which may lag behind. preview_bytes: a longer value comes as a
         `Preview`: its beginning and its size. verified: raises HistoryRewrittenError unless the
         node proves the agent's record; with a `Head`, also that history holds that commit. A
-        missing key is no error: exists is False. Raises FuturePointError if `at` is not reached
+        missing key is no error: exists is False. Raises PointOutOfRangeError if `at` is not reached
         yet.
         """
         if at is None and version is None and not (stale or verified) and preview_bytes is None:
@@ -82,17 +86,17 @@ class AsyncReads(AsyncRetention):
         return await self.get_state(agent_id, key, namespace, version=version)
 
     async def read_state_at(
-        self, agent_id: str, key: str, t: At, namespace: str | None = None
+        self, agent_id: str, key: str, at: At, *, namespace: str | None = None
     ) -> StateResult:
-        """The key as it was at `t`: a commit_ts, an aware datetime, or a label of the agent."""
-        return await self.get_state(agent_id, key, namespace, at=t)
+        """The key as it was at `at`: a commit_ts, an aware datetime, or a label of the agent."""
+        return await self.get_state(agent_id, key, namespace, at=at)
 
     async def get_many(
         self,
         agent_id: str,
         keys: Iterable[str],
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         at: At | None = None,
         stale: bool = False,
         preview_bytes: int | None = None,
@@ -176,8 +180,8 @@ class AsyncReads(AsyncRetention):
         self,
         agent_id: str,
         at: At | None = None,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         stale: bool = False,
         verified: bool | Head = False,
     ) -> Snapshot:
@@ -191,8 +195,8 @@ class AsyncReads(AsyncRetention):
 
     async def list_agents(
         self,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         prefix: str = "",
         stale: bool = False,
         limit: int | None = None,

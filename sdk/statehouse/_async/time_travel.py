@@ -57,7 +57,7 @@ class AsyncTimeTravel:
     ) -> Head:
         """The last commit, now or `at` a point, with the hash of all history up to it.
 
-        Keep it: `prove_extension` shows later that this history has not changed. agent_id: the
+        Keep it: `verify_consistency` shows later that this history has not changed. agent_id: the
         agent that has the label `at`. address: ask this node, which may lag behind. Where the
         commit was trimmed, it is that of the next one whose hash is left.
         """
@@ -82,7 +82,7 @@ class AsyncTimeTravel:
         tx = self._transaction(namespace, metadata)
         return await self._session.run(marks.set_label, tx, agent_id, name, at)
 
-    async def labels(
+    async def list_labels(
         self, agent_id: str, *, namespace: str | None = None, stale: bool = False
     ) -> list[Label]:
         """The labels of the agent, in bytewise order; a fork inherits its parent's."""
@@ -111,7 +111,7 @@ class AsyncTimeTravel:
         start_ts: At | None = None,
         end_ts: At | None = None,
         after_version: int | None = None,
-        newest_first: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
         namespace: str | None = None,
         stale: bool = False,
@@ -130,7 +130,7 @@ class AsyncTimeTravel:
             agent_id=agent_id,
             key=key,
             after_version=after_version,
-            newest_first=newest_first,
+            newest_first=reverse,
             limit=limit,
             stale=stale,
             preview_bytes=preview_bytes,
@@ -238,7 +238,7 @@ class AsyncTimeTravel:
         source: str,
         target: str,
         *,
-        choose: merge.Choose | None = None,
+        strategy: merge.Choose | None = None,
         resolve: merge.Resolver | None = None,
         prefix: str = "",
         source_at: At | None = None,
@@ -265,7 +265,7 @@ class AsyncTimeTravel:
             self._namespace(namespace),
             source,
             target,
-            merge.Choices(choose, resolve),
+            merge.Choices(strategy, resolve),
             requests.metadata(**metadata),
             dry_run,
             prefix,
@@ -339,7 +339,9 @@ class AsyncTimeTravel:
         )
         return await self._session.run(reader._start, start)
 
-    async def cursors(self, *, namespace: str | None = None, stale: bool = False) -> list[Cursor]:
+    async def list_cursors(
+        self, *, namespace: str | None = None, stale: bool = False
+    ) -> list[Cursor]:
         """The cursors of all subscriptions of the namespace, in bytewise order of their names."""
         request = self._request(wire.ListCursorsRequest, namespace, stale=stale)
         return await self._session.run(reads.items, request, "cursors")
@@ -369,7 +371,7 @@ class AsyncTimeTravel:
         request = requests.verify(self._namespace(namespace), agent_id, after)
         return self._session.iterate(history.verify, request, address)
 
-    async def prove_extension(self, old: Head) -> Head:
+    async def verify_consistency(self, old: Head) -> Head:
         """Proves that history up to `old` has not changed; returns the present head.
 
         Fetches the hashes of everything committed since and checks them in this process. Raises
@@ -377,7 +379,7 @@ class AsyncTimeTravel:
         """
         if not isinstance(old, Head) or len(old.chain_hash) != 32:
             raise InvalidRequestError(f"head is {old!r:.80}; give a Head, as head() returned it")
-        return await self._session.run(history.prove_extension, old, self.namespace)
+        return await self._session.run(history.verify_consistency, old, self.namespace)
 
     # -- For all calls --------------------------------------------------------------------------
 

@@ -32,7 +32,16 @@ class AsyncTransaction(ReadingTransaction):
         self._verified = verified
         self._session = session
 
-    async def get(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
+    async def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """The value of the key, or `default` if it has none; reads as `get_state` does."""
+        result = await self.get_state(agent_id, key, namespace=namespace)
+        return result.value if result.exists else default
+
+    async def get_state(
+        self, agent_id: str, key: str, *, namespace: str | None = None
+    ) -> StateResult:
         """Reads a key: this transaction's own write, else the committed value.
 
         All reads see the state at one commit_ts, chosen by the first. `commit` raises ConflictError

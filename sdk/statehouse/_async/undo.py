@@ -53,7 +53,7 @@ async def revert(
         # An erasure leaves no new version of a key that is deleted, but it counts for every list.
         await tx.list_keys(agent_id, prefix=min(versions), limit=1)
         before = await client.get_many(
-            agent_id, versions, namespace, at=commit_ts - 1, verified=True
+            agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
         )
         for key, version in versions.items():
             tx.require(agent_id, key, version=version)
@@ -62,7 +62,7 @@ async def revert(
     return tx.commit_ts
 
 
-async def restore(
+async def rollback(
     client: AsyncStatehouse,
     agent_id: str,
     at: At,
@@ -85,7 +85,9 @@ async def restore(
             tx.require(claim)
         # Also keys that did not differ, or were not there: others may write to them meanwhile.
         tx._require_unwritten(agent_id, prefix, diff.b)
-        before = await client.get_many(agent_id, keys, namespace, at=diff.a, verified=True)
+        before = await client.get_many(
+            agent_id, keys, namespace=namespace, at=diff.a, verified=True
+        )
         advice = "leave the key out by prefix=, or delete it first"
         await _write_back(client, tx, agent_id, before, diff.a, advice)
     return tx.commit_ts

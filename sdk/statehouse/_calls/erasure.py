@@ -13,14 +13,14 @@ from statehouse._calls.erasure_progress import wait_until_cleared
 from statehouse._calls.marks import committed
 from statehouse._calls.transaction import TransactionBuffer
 from statehouse._wire import requests
-from statehouse.models.cluster import Erased, RemainingCopy
-from statehouse.models.events import RemovalMark
+from statehouse.models.cluster import ErasureStatus, RemainingCopy
+from statehouse.models.events import RemovalChange
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from statehouse._session.session import Session
-    from statehouse.models.events import ErasureMark
+    from statehouse.models.events import ErasureChange
 
 _REMAINING_MAX: Final = 100
 _ADVICE: Final = {
@@ -41,7 +41,7 @@ class ErasureRequest(NamedTuple):
 
     namespace: str
     agent_id: str
-    what: ErasureMark
+    what: ErasureChange
     reason: str
     metadata: bytes | None
     forks: bool
@@ -53,7 +53,7 @@ class _Preview(NamedTuple):
     related: Sequence[wire.ErasureReach]
 
 
-async def dry_run(session: Session, request: ErasureRequest) -> Erased:
+async def dry_run(session: Session, request: ErasureRequest) -> ErasureStatus:
     """Returns what `erase` would do now; writes nothing."""
     preview = _require_found(request, await _preview(session, request))
     forks = []
@@ -72,8 +72,8 @@ async def erase(
     session: Session,
     request: ErasureRequest,
     wait_s: float,
-    on_progress: Callable[[Erased], None] | None,
-) -> Erased:
+    on_progress: Callable[[ErasureStatus], None] | None,
+) -> ErasureStatus:
     """Erases values, and waits until no member has them on its disk."""
     try:
         preview = _require_found(request, await _preview(session, request))
@@ -83,7 +83,7 @@ async def erase(
         # Erasing everything needs no permission to read.
         preview = _Preview(wire.ErasureReach(agent_id=request.agent_id, incomplete=True), ())
     members = (await cluster.status(session, None)).members
-    forks: list[Erased] = []
+    forks: list[ErasureStatus] = []
     try:
         # Forks first: after a crash the agent is still there, and the call can be repeated.
         for fork in _forks_to_erase(request, preview):
@@ -101,7 +101,7 @@ async def erase(
     except errors.StatehouseError:
         result = replace(_with_remaining(result, preview), incomplete=True)
 
-    def with_progress(progress: Erased) -> Erased:
+    def with_progress(progress: ErasureStatus) -> ErasureStatus:
         return replace(result, cleared=progress.cleared, waiting=progress.waiting)
 
     report = None if on_progress is None else lambda progress: on_progress(with_progress(progress))
@@ -151,7 +151,7 @@ def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.Era
 
 async def _erase_fork(
     session: Session, request: ErasureRequest, fork: wire.ErasureReach
-) -> list[Erased]:
+) -> list[ErasureStatus]:
     """Returns no result if the caller may no longer erase the fork; it then counts as a copy."""
     request = request._replace(agent_id=fork.agent_id)
     own = (await _preview(session, request)).own
@@ -166,7 +166,7 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
     tx = TransactionBuffer(request.namespace, None, request.metadata)
     tx._mark(agent_id, request.what)
     if removes:
-        tx._mark(agent_id, RemovalMark())
+        tx._mark(agent_id, RemovalChange())
     advice = "erase again: that does no harm"
     try:
         return await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)
@@ -177,8 +177,8 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
     return await _commit(session, request._replace(remove=False), own)
 
 
-def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> Erased:
-    return Erased(
+def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:
+    return ErasureStatus(
         commit_ts,
         cleared=(),
         waiting=(),
@@ -200,7 +200,7 @@ def _as_fork(copy: wire.ErasureReach) -> wire.ErasureReach:
     return copy
 
 
-def _with_remaining(result: Erased, preview: _Preview) -> Erased:
+def _with_remaining(result: ErasureStatus, preview: _Preview) -> ErasureStatus:
     copies = [copy for copy in preview.related if copy.key_count]
     remaining = [
         RemainingCopy(

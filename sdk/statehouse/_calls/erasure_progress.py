@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from statehouse._calls import cluster
 from statehouse.errors import StatehouseError
-from statehouse.models.cluster import Erased
+from statehouse.models.cluster import ErasureStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,8 +29,8 @@ async def wait_until_cleared(
     commit_ts: int,
     members: Sequence[Member],
     wait_s: float,
-    on_progress: Callable[[Erased], None] | None,
-) -> Erased:
+    on_progress: Callable[[ErasureStatus], None] | None,
+) -> ErasureStatus:
     """Polls the members until all have confirmed the erasure, or for `wait_s` seconds.
 
     The erasure has committed, so an unreachable cluster is not an error: its members are pending.
@@ -39,7 +39,7 @@ async def wait_until_cleared(
     members change.
     """
     started_s = time.monotonic()
-    progress = Erased(commit_ts, (), tuple(member.name for member in members))
+    progress = ErasureStatus(commit_ts, (), tuple(member.name for member in members))
     reported = warned = None
     while True:
         if progress != reported:
@@ -59,17 +59,17 @@ async def wait_until_cleared(
         await session.sleep(_POLL_S)
 
 
-def _describe(progress: Erased) -> str:
+def _describe(progress: ErasureStatus) -> str:
     return (
         f"the erasure committed at commit_ts {progress.commit_ts}; "
         f"waiting for the disks of {', '.join(progress.waiting)}"
     )
 
 
-async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> Erased:
+async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> ErasureStatus:
     cleared = [member.name for member in members if await _is_clear(session, member, commit_ts)]
     waiting = [member.name for member in members if member.name not in cleared]
-    return Erased(commit_ts, tuple(cleared), tuple(waiting))
+    return ErasureStatus(commit_ts, tuple(cleared), tuple(waiting))
 
 
 async def _is_clear(session: Session, member: Member, commit_ts: int) -> bool:

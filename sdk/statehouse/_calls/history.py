@@ -218,7 +218,7 @@ class _ChainPosition:
                 raise _rewritten(self._chain.commit_ts + 1, fault)
 
 
-async def prove_extension(session: Session, old: Head, namespace: str) -> Head:
+async def verify_consistency(session: Session, old: Head, namespace: str) -> Head:
     """The present head, once its history is proved to contain `old`."""
     try:
         return await _prove_extension(session, old, namespace)

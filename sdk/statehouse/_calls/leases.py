@@ -16,7 +16,7 @@ from statehouse._calls.transaction import TransactionBuffer
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import commits
-from statehouse.models.events import LeaseMark
+from statehouse.models.events import LeaseChange
 
 if TYPE_CHECKING:
     from statehouse._session.session import Session
@@ -42,7 +42,7 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
     while True:
         sent_s = time.monotonic()
         tx = TransactionBuffer(lease.namespace, None, None)
-        tx._mark(lease.agent_id, LeaseMark(lease.name, lease.holder, round(lease.ttl * 1e6)))
+        tx._mark(lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6)))
         try:
             advice = "wait until it ends by itself"
             commit_ts = await committed(session, tx, f"taking {lease}", advice)
@@ -138,7 +138,7 @@ async def give_back(session: Session, lease: HeldLease) -> None:
     tx = TransactionBuffer(lease.namespace, None, None)
     try:
         tx._require(commits.expects_lease(lease))
-        tx._mark(lease.agent_id, LeaseMark(lease.name, "", 0))
+        tx._mark(lease.agent_id, LeaseChange(lease.name, "", 0))
         await committed(session, tx, f"giving back {lease}", "it ends by itself")
     except _LOST as error:
         lease.end(error)
@@ -157,6 +157,6 @@ async def _give_back_unused(session: Session, lease: HeldLease, tx: TransactionB
 
 async def end(session: Session, tx: TransactionBuffer, agent_id: str, name: str) -> int:
     """Ends a lease, whoever holds it; returns the commit_ts."""
-    tx._mark(agent_id, LeaseMark(name, "", 0))
+    tx._mark(agent_id, LeaseChange(name, "", 0))
     what = f"the end of lease {name!r}" if name else f"the end of the claim of {agent_id!r}"
     return await committed(session, tx, what, "list the leases")

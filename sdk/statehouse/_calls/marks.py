@@ -11,10 +11,10 @@ from statehouse._calls import history, reads
 from statehouse._wire import decode, requests
 from statehouse.models.cluster import Access
 from statehouse.models.events import (
-    CursorMark,
-    ForkMark,
-    LabelMark,
-    RemovalMark,
+    CursorChange,
+    ForkChange,
+    LabelChange,
+    RemovalChange,
 )
 from statehouse.models.history import ForkPoint, RetentionPreview
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from statehouse._calls.transaction import TransactionBuffer
     from statehouse._session.session import Session
     from statehouse.models.cluster import User
-    from statehouse.models.events import RoleMark, UserMark
+    from statehouse.models.events import RoleChange, UserChange
     from statehouse.models.history import RetentionRule
     from statehouse.models.state import At
 
@@ -52,7 +52,7 @@ async def set_label(
 
 async def delete_label(session: Session, tx: TransactionBuffer, agent_id: str, name: str) -> int:
     """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
-    tx._mark(agent_id, LabelMark(requests.checked_own_label(name), 0))
+    tx._mark(agent_id, LabelChange(requests.checked_own_label(name), 0))
     try:
         return await committed(session, tx, f"the deletion of label {name!r}", "look at it")
     except errors.NotFoundError as error:
@@ -65,7 +65,7 @@ async def fork(
     """Makes a new agent with the state of another one."""
     requests.checked_name(new_agent_id, "new_agent_id")
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
-    tx._mark(new_agent_id, ForkMark(agent_id, point.commit_ts))
+    tx._mark(new_agent_id, ForkChange(agent_id, point.commit_ts))
     what = f"the fork {new_agent_id!r} of {agent_id!r}"
     forked_at = await committed(session, tx, what, f"look at lineage({new_agent_id!r})")
     return ForkPoint(new_agent_id, agent_id, point.commit_ts, forked_at)
@@ -78,7 +78,7 @@ async def delete_cursor(session: Session, tx: TransactionBuffer, name: str) -> i
         raise errors.NotFoundError(
             f"namespace {tx.namespace!r} has no cursor {name!r}; list its cursors"
         )
-    tx._mark("", CursorMark(name, 0, deleted=True), if_version=cursor.version)
+    tx._mark("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
     return await committed(session, tx, f"the deletion of cursor {name!r}", "look at it")
 
 
@@ -101,7 +101,7 @@ async def committed(session: Session, tx: TransactionBuffer, what: str, advice: 
 
 async def remove_agent(session: Session, tx: TransactionBuffer, agent_id: str) -> int:
     """Removes an agent with all its keys; returns the commit_ts."""
-    tx._mark(agent_id, RemovalMark())
+    tx._mark(agent_id, RemovalChange())
     return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
 
 
@@ -126,7 +126,7 @@ async def access(session: Session) -> Access:
     return await reads.model(session, access_pb2.ListAccessRequest(), Access)
 
 
-async def set_role(session: Session, tx: TransactionBuffer, role: RoleMark) -> int:
+async def set_role(session: Session, tx: TransactionBuffer, role: RoleChange) -> int:
     """Makes, changes or removes a role; returns the commit_ts."""
     if role.deleted:
         found = await access(session)
@@ -140,7 +140,7 @@ async def change_user(
     session: Session,
     begin: Callable[[], TransactionBuffer],
     name: str,
-    change: Callable[[User | None], UserMark],
+    change: Callable[[User | None], UserChange],
 ) -> int:
     """Sets a user to what `change` makes of it, whoever else changes it now; returns the commit_ts.
 

@@ -28,7 +28,7 @@ from statehouse.models.ancestry import (
     uniform_ranges,
 )
 from statehouse.models.diff import ABSENT, value_or_absent
-from statehouse.models.events import ErasureMark
+from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
 from statehouse.models.merge import KeyValues, Merge, merge
 from statehouse.models.merge_steps import merge_steps
@@ -155,7 +155,7 @@ class _Merging:
         more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
         return errors.MergeConflictError(
             f"{self._progress()}: {request.source!r} and {request.target!r} both changed"
-            f" {listed}{more}; say with choose= or resolve= which counts",
+            f" {listed}{more}; say with strategy= or resolve= which counts",
             conflicts,
         )
 
@@ -258,7 +258,7 @@ class _Merging:
             if not events:
                 return 0
             mark = events[-1].operations[0].mark
-            if not (isinstance(mark, ErasureMark) and mark.through):
+            if not (isinstance(mark, ErasureChange) and mark.through):
                 return int(events[-1].commit_ts)
             end_ts = events[-1].commit_ts - 1  # That commit wrote to an ancestor.
 

@@ -81,7 +81,7 @@ async def ask(session: Session, request: Any) -> Any:
     return await session.unary(method_of(request), request, stale=is_stale(request))
 
 
-async def model(session: Session, request: Any, kind: type[decode.Model]) -> decode.Model:
+async def model(session: Session, request: Any, kind: type[decode.ModelT]) -> decode.ModelT:
     """The same as a model; what the response does not repeat is taken from the request."""
     return decode.facts_of(kind, await ask(session, request), request)
 

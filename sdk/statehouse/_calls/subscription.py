@@ -9,7 +9,7 @@ from statehouse._calls import history, replay
 from statehouse._calls.marks import committed
 from statehouse._calls.transaction import TransactionBuffer
 from statehouse._wire import requests
-from statehouse.models.events import CursorMark, ReplayEvent
+from statehouse.models.events import CursorChange, ReplayEvent
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
@@ -40,9 +40,9 @@ class SubscriptionReader:
         requests.checked_number(position, "the commit_ts to acknowledge")
         return position if position > self.position else None
 
-    def mark_at(self, position: int) -> CursorMark:
+    def mark_at(self, position: int) -> CursorChange:
         """The mark that moves the cursor to this position."""
-        return CursorMark(self.name, position, self.agent_id, self.prefix)
+        return CursorChange(self.name, position, self.agent_id, self.prefix)
 
     def acknowledged(self, position: int, version: int) -> None:
         """Records that a commit of this reader moved the cursor."""

@@ -13,7 +13,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import errors, limits, values
 from statehouse._calls.commit import PendingCommit
 from statehouse._wire import commits, requests
-from statehouse.models.events import CursorMark, LabelMark, RemovalMark
+from statehouse.models.events import CursorChange, LabelChange, RemovalChange
 from statehouse.models.leases import HeldLease
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from statehouse._calls.subscription import SubscriptionReader
     from statehouse._session.session import Session
-    from statehouse.models.events import Mark, ReplayEvent
+    from statehouse.models.events import ReplayEvent, SystemChange
     from statehouse.models.state import StateResult
     from statehouse.values import Encoded
 
@@ -59,7 +59,7 @@ class TransactionBuffer:
     _ranges: tuple[bytes, ...] = ()
     """The stretches of keys that lists have walked."""
     _pending: PendingCommit | None = None
-    _acknowledged: tuple[tuple[int, SubscriptionReader, CursorMark], ...] = ()
+    _acknowledged: tuple[tuple[int, SubscriptionReader, CursorChange], ...] = ()
 
     def __init__(self, namespace: str, timeout_ms: int | None, metadata: bytes | None) -> None:
         # A copy of a running machine repeats the random numbers; the clock tells the two apart.
@@ -99,6 +99,8 @@ class TransactionBuffer:
         self._check_usable()
         place = self._place(agent_id, key, namespace)
         self._buffer(place, values.encode(value), if_version, if_absent, if_unchanged_since, ttl)
+
+    put = write
 
     def delete(
         self,
@@ -153,7 +155,7 @@ class TransactionBuffer:
                 f"at is {at!r:.60}; in a transaction a label is set to a commit_ts from 1: resolve"
                 " other points first, as_of(...).commit_ts"
             )
-        mark = LabelMark(requests.checked_own_label(name), requests.checked_number(at, "at"))
+        mark = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
         self._mark(agent_id, mark, namespace=namespace)
 
     def remove_agent(self, agent_id: str) -> None:
@@ -166,7 +168,7 @@ class TransactionBuffer:
                 whose cause is an AgentNotFoundError.
         """
         self._check_usable()
-        self._mark(agent_id, RemovalMark())
+        self._mark(agent_id, RemovalChange())
 
     def acknowledge(self, subscription: SubscriptionReader, event: ReplayEvent | int) -> None:
         """Acknowledges everything up to an event of a subscription, with this commit.
@@ -291,7 +293,7 @@ class TransactionBuffer:
     def _mark(
         self,
         agent_id: str,
-        mark: Mark,
+        mark: SystemChange,
         *,
         if_version: int | None = None,
         namespace: str | None = None,
@@ -305,7 +307,7 @@ class TransactionBuffer:
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
 
-    def _acknowledge(self, subscription: SubscriptionReader, mark: CursorMark) -> None:
+    def _acknowledge(self, subscription: SubscriptionReader, mark: CursorChange) -> None:
         self._mark("", mark, if_version=subscription.version, namespace=subscription.namespace)
         self._acknowledged += ((len(self._operations) - 1, subscription, mark),)
 

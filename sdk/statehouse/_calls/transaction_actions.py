@@ -53,28 +53,28 @@ class ActingTransaction(TransactionBuffer):
         place = self._place(agent_id, prefix, namespace)
         self._act(place, values.encode(value), ttl, state.ACTION_APPEND, None)
 
-    def add(
+    def increment(
         self,
         agent_id: str,
         key: str,
-        number: int = 1,
+        amount: int = 1,
         *,
         ttl: Lifetime = None,
         namespace: str | None = None,
     ) -> None:
         """Adds a whole number to that of a key; an absent key counts as 0. `results` has the sum.
 
-        `commit` raises NotANumberError if the key holds anything but a whole number of 64 bits, or
-        if the sum would be none.
+        `commit` raises NotAnIntegerError if the key holds anything but a whole number of 64 bits,
+        or if the sum would be none.
         """
         self._check_usable()
-        is_whole = isinstance(number, int) and not isinstance(number, bool)
-        if not is_whole or not -_NUMBER_MAX - 1 <= number <= _NUMBER_MAX:
+        is_whole = isinstance(amount, int) and not isinstance(amount, bool)
+        if not is_whole or not -_NUMBER_MAX - 1 <= amount <= _NUMBER_MAX:
             raise InvalidRequestError(
-                f"number is {number!r:.60}; only whole numbers of 64 bits can be added"
+                f"amount is {amount!r:.60}; only whole numbers of 64 bits can be added"
             )
         place = self._place(agent_id, key, namespace)
-        self._act(place, values.encode(number), ttl, state.ACTION_ADD, None)
+        self._act(place, values.encode(amount), ttl, state.ACTION_ADD, None)
         self._written[place] = values.UNKNOWN
 
     def create(

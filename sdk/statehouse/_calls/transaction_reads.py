@@ -183,8 +183,8 @@ class ReadingTransaction(ActingTransaction):
         written = self._written[place]
         if written == values.UNKNOWN:
             raise InvalidRequestError(
-                f"what key {key!r} holds after add() or create() is decided by the commit: read it"
-                " before them, or after the commit"
+                f"what key {key!r} holds after increment() or create() is decided by the commit:"
+                " read it before them, or after the commit"
             )
         if written is None:
             return StateResult(None, 0, 0, False, key)

@@ -45,12 +45,18 @@ class AsOf:
         """The commit with the hash of all history up to it."""
         return self._head
 
-    def get_state(self, agent_id: str, key: str, namespace: str | None = None) -> StateResult:
+    def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """The value of the key, or `default`."""
+        return self._client.get(agent_id, key, default, **self._here(namespace))
+
+    def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
         """The key as it was."""
         return self._client.get_state(agent_id, key, **self._here(namespace))
 
     def get_many(
-        self, agent_id: str, keys: Iterable[str], namespace: str | None = None
+        self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
     ) -> dict[str, StateResult]:
         """Several keys as they were, in the given order; missing ones included."""
         return self._client.get_many(agent_id, keys, **self._here(namespace))
@@ -74,8 +80,8 @@ class AsOf:
         self,
         agent_id: str,
         prefix: str,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
@@ -103,7 +109,7 @@ class AsOf:
         *,
         start_ts: At | None = None,
         after_version: int | None = None,
-        newest_first: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
         namespace: str | None = None,
     ) -> Iterator[KeyVersion]:
@@ -113,7 +119,7 @@ class AsOf:
             key,
             start_ts=start_ts,
             after_version=after_version,
-            newest_first=newest_first,
+            reverse=reverse,
             limit=limit,
             **self._here(namespace, "end_ts"),
         )

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
@@ -14,28 +15,22 @@ from statehouse._calls import cluster, history, leases, reads
 from statehouse._session.drivers import BlockingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._sync import undo
-from statehouse._sync.access import AccessControl
 from statehouse._sync.as_of import AsOf
+from statehouse._sync.auth import Auth
+from statehouse._sync.cluster import Cluster
 from statehouse._sync.effects import Effects
 from statehouse._sync.leases import Claim, Lease
 from statehouse._sync.reads import Reads
 from statehouse._sync.transaction import Transaction
 from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_wait_s
-from statehouse.errors import ConflictError, CursorMovedError, NotFoundError
+from statehouse.errors import ConflictError, CursorMovedError, InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
     from os import PathLike
 
-    from statehouse.models.cluster import (
-        AddProgress,
-        Leader,
-        Member,
-        NodeStatus,
-        StateCopy,
-    )
     from statehouse.models.events import MetadataFields, TransactionFields
     from statehouse.models.leases import LeaseHolder
     from statehouse.models.state import At
@@ -45,7 +40,7 @@ Request = TypeVar("Request")
 Result = TypeVar("Result")
 
 
-class Statehouse(Reads, AccessControl, Effects):
+class Statehouse(Reads, Effects):
     """A client of one cluster; make one and share it among threads.
 
         with Statehouse("localhost:50051") as client:
@@ -72,13 +67,15 @@ class Statehouse(Reads, AccessControl, Effects):
         self,
         url: str | Sequence[str] | None = None,
         namespace: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         *,
         credentials: str | PathLike[str] | None = None,
         tracing: bool | None = None,
     ) -> None:
         self._config = config.resolve(url, namespace, timeout, os.environ, credentials, tracing)
         self._session = open_session(BlockingSession, self._config)
+        self.auth = Auth(self._session, self._config)
+        self.cluster = Cluster(self._session)
 
     @property
     def timeout(self) -> float:
@@ -93,33 +90,8 @@ class Statehouse(Reads, AccessControl, Effects):
 
     def version(self) -> tuple[str, str]:
         """The version and the git sha of one node."""
-        status = self.cluster_status()
+        status = self.cluster.status()
         return status.version, status.git_sha
-
-    def cluster_status(self, address: str | None = None) -> NodeStatus:
-        """The state of the node at this address, or of any node, and its view of the cluster."""
-        return self._session.run(cluster.status, address)
-
-    def add_member(self, peer_address: str) -> Iterator[AddProgress]:
-        """Adds the node at this peer address; yields progress until it votes."""
-        return self._session.iterate(cluster.add_member, peer_address)
-
-    def remove_member(self, name: str) -> list[Member]:
-        """Removes a member; returns those that remain."""
-        return self._session.run(cluster.remove_member, name)
-
-    def copy_state(
-        self, address: str, known: Collection[bytes] = ()
-    ) -> Iterator[StateCopy | bytes]:
-        """Copies the state of one node: yields what it copies, then the bytes of the files.
-
-        known: fingerprints of tables to leave out. `statehousectl backup` makes a file of it.
-        """
-        return self._session.iterate(cluster.copy_state, address, known)
-
-    def transfer_leadership(self, name: str | None = None) -> Leader:
-        """Makes this member, or the most up-to-date one, the leader; returns the new leader."""
-        return self._session.run(cluster.transfer_leadership, name)
 
     # -- transactions ---------------------------------------------------------------------------
 
@@ -128,6 +100,7 @@ class Statehouse(Reads, AccessControl, Effects):
         timeout_ms: int | None = None,
         namespace: str | None = None,
         *,
+        timeout: float | timedelta | None = None,
         actor: str = "",
         reason: str = "",
         run_id: str = "",
@@ -142,6 +115,10 @@ class Statehouse(Reads, AccessControl, Effects):
         the event: who, why, in which run, by which tool call, caused by which earlier commit_ts,
         and free-form strings.
         """
+        if timeout is not None:
+            if timeout_ms is not None:
+                raise InvalidRequestError("pass timeout or timeout_ms, not both")
+            timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
         return Transaction(
             self._session, self._namespace(namespace), timeout_ms, metadata, verified
@@ -152,7 +129,7 @@ class Statehouse(Reads, AccessControl, Effects):
         fn: Callable[[Transaction], Result],
         *,
         attempts: int = TRANSACT_ATTEMPTS,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         namespace: str | None = None,
         **metadata: Unpack[TransactionFields],
     ) -> Result:
@@ -162,7 +139,7 @@ class Statehouse(Reads, AccessControl, Effects):
         one commit_ts. fn may run several times, so it must have no other effect. When `attempts`
         or `timeout` (seconds) are used up, raises the last ConflictError; any other error at once.
         """
-        timeout_s = self.timeout if timeout is None else checked_wait_s(timeout, "timeout")
+        timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
         while True:
             try:
@@ -182,8 +159,8 @@ class Statehouse(Reads, AccessControl, Effects):
         agent_id: str,
         key: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -200,6 +177,7 @@ class Statehouse(Reads, AccessControl, Effects):
         self,
         agent_id: str,
         key: str,
+        *,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -213,8 +191,8 @@ class Statehouse(Reads, AccessControl, Effects):
         agent_id: str,
         prefix: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> str:
@@ -223,13 +201,13 @@ class Statehouse(Reads, AccessControl, Effects):
             tx.append(agent_id, prefix, value, ttl=ttl)
         return str(tx.results[0])
 
-    def add(
+    def increment(
         self,
         agent_id: str,
         key: str,
-        number: int = 1,
-        namespace: str | None = None,
+        amount: int = 1,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
@@ -239,7 +217,7 @@ class Statehouse(Reads, AccessControl, Effects):
             NotFoundError: It committed, but the key was erased before a retry could get the sum.
         """
         with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.add(agent_id, key, number, ttl=ttl)
+            tx.increment(agent_id, key, amount, ttl=ttl)
         if tx.results[0] is None:
             raise NotFoundError(
                 f"the add to key {key!r} committed at commit_ts {tx.commit_ts}, but its sum was "
@@ -252,8 +230,8 @@ class Statehouse(Reads, AccessControl, Effects):
         agent_id: str,
         key: str,
         value: Any,
-        namespace: str | None = None,
         *,
+        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> bool:
@@ -277,7 +255,7 @@ class Statehouse(Reads, AccessControl, Effects):
         """
         return undo.revert(self, agent_id, commit_ts, namespace, metadata)
 
-    def restore(
+    def rollback(
         self,
         agent_id: str,
         at: At,
@@ -292,7 +270,7 @@ class Statehouse(Reads, AccessControl, Effects):
         Raises ConflictError if such keys are written to meanwhile, TooLargeError if they do not fit
         into one transaction, ManagedKeyError if it would corrupt an integration's data.
         """
-        return undo.restore(self, agent_id, at, prefix, namespace, metadata)
+        return undo.rollback(self, agent_id, at, prefix, namespace, metadata)
 
     # -- leases ---------------------------------------------------------------------------------
 
@@ -302,25 +280,25 @@ class Statehouse(Reads, AccessControl, Effects):
         name: str,
         ttl: float | timedelta = 10.0,
         *,
-        wait_s: float | None = None,
+        timeout: float | timedelta | None = None,
         holder: str | None = None,
         namespace: str | None = None,
     ) -> Lease:
         """A name of the agent that one holder has at a time; ``with`` takes it.
 
-        ttl: seconds after which it ends if its holder is silent. wait_s: how long to wait for
+        ttl: seconds after which it ends if its holder is silent. timeout: how long to wait for
         another holder, by default the client's timeout; then LeaseHeldError is raised. holder: what
         others are told, by default this host and process.
         """
         name = checked_name(name, "name")
-        return Lease(self, agent_id, name, ttl, wait_s, holder, namespace)
+        return Lease(self, agent_id, name, ttl, timeout, holder, namespace)
 
     def claim(
         self,
         agent_id: str,
         ttl: float | timedelta = 10.0,
         *,
-        wait_s: float | None = None,
+        timeout: float | timedelta | None = None,
         holder: str | None = None,
         namespace: str | None = None,
     ) -> Claim:
@@ -328,9 +306,9 @@ class Statehouse(Reads, AccessControl, Effects):
 
         Others get StaleOwnerError, but may write keys that begin with ``inbox/``.
         """
-        return Claim(self, agent_id, "", ttl, wait_s, holder, namespace)
+        return Claim(self, agent_id, "", ttl, timeout, holder, namespace)
 
-    def leases(
+    def list_leases(
         self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
     ) -> list[LeaseHolder]:
         """Who holds what now: of one agent, or of all in the namespace."""
@@ -338,7 +316,7 @@ class Statehouse(Reads, AccessControl, Effects):
         request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
         return self._session.run(reads.items, request, "leases")
 
-    def end_lease(
+    def revoke_lease(
         self,
         agent_id: str,
         name: str = "",
@@ -358,20 +336,20 @@ class Statehouse(Reads, AccessControl, Effects):
 
     def as_of(
         self,
-        t: At | None,
+        at: At | None,
         agent_id: str | None = None,
         *,
         namespace: str | None = None,
         stale: bool = False,
     ) -> AsOf:
-        """A read-only view of everything as it was at `t` (None: now).
+        """A read-only view of everything as it was at `at` (None: now).
 
-        agent_id: the agent that has the label `t`. stale: any node may answer this and all reads of
-        the view, so it works without a majority. Raises FuturePointError, BeforeBeginningError,
+        agent_id: the agent that has the label `at`. stale: any node may answer this and all reads
+        of the view, so it works without a majority. Raises PointOutOfRangeError,
         LabelNotFoundError.
         """
         namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, t, stale=stale)
+        request = requests.resolve(namespace, agent_id, at, stale=stale)
         head = self._session.run(history.resolve, request)
         return AsOf(self, head, namespace, stale=stale)
 

@@ -45,7 +45,7 @@ class Lease(HeldLease):
         agent_id: str,
         name: str,
         ttl: float | timedelta,
-        wait_s: float | None,
+        timeout: float | timedelta | None,
         holder: str | None,
         namespace: str | None,
     ) -> None:
@@ -54,17 +54,17 @@ class Lease(HeldLease):
         holder = f"{socket.gethostname()}:{os.getpid()}" if holder is None else holder
         super().__init__(*names, checked_name(holder, "holder"), ttl_us)
         self._client = client
-        self._wait_s = client.timeout if wait_s is None else checked_wait_s(wait_s)
+        self._wait_s = client.timeout if timeout is None else checked_wait_s(timeout)
         self._stop: Callable[[], object] | None = None
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Takes the lease; waits for its holder, and raises LeaseHeldError if it does not end."""
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is taken already; give it back first")
         self._client._session.run(leases.take, self, self._wait_s)
         self._stop = self._client._session.repeat(leases.BRIEF_S, leases.renew, self)
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Ends the lease at once; raises LeaseLostError or StaleOwnerError if it was lost."""
         if self._stop is None:
             return
@@ -73,12 +73,12 @@ class Lease(HeldLease):
         self._client._session.run(leases.give_back, self)
 
     def __enter__(self) -> Self:
-        self.take()
+        self.acquire()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         try:
-            self.give_back()
+            self.release()
         except StatehouseError:
             # The exception that ended the block says more.
             if error is None:
@@ -125,8 +125,8 @@ class Claim(Lease):
         store = EffectStore(self._client, self.agent_id, self.namespace, self)
         return store.run(effect, action, unknown, failures, ttl)
 
-    def end_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
-        """Records the outcome of an effect that has none, as `Statehouse.end_effect`."""
+    def resolve_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
+        """Records the outcome of an effect that has none, as `Statehouse.resolve_effect`."""
         store = EffectStore(self._client, self.agent_id, self.namespace, self)
         return store.settle(effect, result, error)
 
@@ -153,8 +153,10 @@ class Claim(Lease):
         """Takes back what one commit did to the agent, as `Statehouse.revert`."""
         return undo.revert(self._client, self.agent_id, commit_ts, self.namespace, metadata, self)
 
-    def restore(
+    def rollback(
         self, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
     ) -> int | None:
-        """Makes the agent's keys what they were, as `Statehouse.restore`."""
-        return undo.restore(self._client, self.agent_id, at, prefix, self.namespace, metadata, self)
+        """Makes the agent's keys what they were, as `Statehouse.rollback`."""
+        return undo.rollback(
+            self._client, self.agent_id, at, prefix, self.namespace, metadata, self
+        )

@@ -11,6 +11,8 @@ from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import LeaseHeldError, StatehouseError
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from statehouse._sync.client import Statehouse
     from statehouse._sync.leases import Lease
     from statehouse._sync.transaction import Transaction
@@ -27,26 +29,32 @@ class Queue:
     """
 
     def __init__(
-        self, client: Statehouse, agent_id: str, *, ttl: float = 10.0, attempts: int = 5
+        self,
+        client: Statehouse,
+        agent_id: str,
+        *,
+        ttl: float | timedelta = 10.0,
+        attempts: int = 5,
     ) -> None:
         self.client = client
         self.agent_id = agent_id
-        self._ttl_s = ttl
+        self._ttl = ttl
         self._attempts = attempts
 
     def put(self, task: Any) -> str:
         """Adds a task; returns its key."""
         return self.client.append(self.agent_id, "tasks/", {"task": task, "attempts": 0})
 
-    def claim(self, wait_s: float = 0.0) -> Task | None:
-        """The oldest task that nobody works on; None if there is none within `wait_s`."""
-        give_up_at_s = time.monotonic() + checked_wait_s(wait_s)
+    def claim(self, timeout: float | timedelta = 0.0) -> Task | None:
+        """The oldest task that nobody works on; None if there is none within `timeout`."""
+        wait_s = checked_wait_s(timeout)
+        give_up_at_s = time.monotonic() + wait_s
         while (task := self._next()) is None and time.monotonic() < give_up_at_s:
             time.sleep(min(_PAUSE_S, wait_s))
         return task
 
     def _next(self) -> Task | None:
-        held = {lease.name for lease in self.client.leases(self.agent_id)}
+        held = {lease.name for lease in self.client.list_leases(self.agent_id)}
         after = ""
         while page := self.client.list_keys(
             self.agent_id, prefix="tasks/", limit=_PAGE, after=after
@@ -58,9 +66,9 @@ class Queue:
         return None
 
     def _take(self, key: str) -> Task | None:
-        lease = self.client.lease(self.agent_id, key, ttl=self._ttl_s, wait_s=0)
+        lease = self.client.lease(self.agent_id, key, ttl=self._ttl, timeout=0)
         try:
-            lease.take()
+            lease.acquire()
         except LeaseHeldError:
             return None
         task = None
@@ -70,7 +78,7 @@ class Queue:
             if task is None:
                 # Else this program would go on renewing it, and nobody could take the task.
                 with suppress(StatehouseError):
-                    lease.give_back()
+                    lease.release()
         return task
 
     def _begin(self, key: str, lease: Lease) -> Task | None:
@@ -114,4 +122,4 @@ class Task:
     def __exit__(self, *_: object) -> None:
         # Lost or not: somebody else may take the task now, unless it is done.
         with suppress(StatehouseError):
-            self.lease.give_back()
+            self.lease.release()

@@ -19,20 +19,20 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
-from statehouse.errors import InvalidRequestError, NotFoundError, NotPermittedError
+from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.managed import (
     CHECKPOINTS,
     PENDING_WRITES,
     check_erasable,
     check_erasable_before,
 )
-from statehouse.models.events import ErasureMark, RuleMark
+from statehouse.models.events import ErasureChange, RuleChange
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
 
-    from statehouse.models.cluster import Erased
+    from statehouse.models.cluster import ErasureStatus
     from statehouse.models.events import MetadataFields
     from statehouse.models.history import RetentionPreview, RetentionRule
     from statehouse.models.state import StateResult
@@ -54,17 +54,17 @@ class Retention(TimeTravel):
         agents: str = "",
         keys: str = "",
         versions: int = 0,
-        keep_for: float | timedelta = 0,
+        max_age: float | timedelta = 0,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
         """Keeps less of the past from now on; returns the commit_ts.
 
-        versions: how many of the last ones each key keeps. keep_for: seconds that a version stays
+        versions: how many of the last ones each key keeps. max_age: seconds that a version stays
         after it was replaced; at least an hour. Without either, everything is kept. An event goes
         with the last of its versions. `preview_retention` tells beforehand what would go.
         """
-        rule = _rule(agents, keys, versions, keep_for)
+        rule = _rule(agents, keys, versions, max_age)
         return self._set_rule(rule, namespace, metadata)
 
     def delete_retention(
@@ -76,12 +76,12 @@ class Retention(TimeTravel):
         **metadata: Unpack[MetadataFields],
     ) -> int:
         """Deletes the rule for exactly these; returns the commit_ts. Raises NotFoundError."""
-        rules = self.retention(namespace=namespace)
+        rules = self.list_retention_rules(namespace=namespace)
         if all((rule.agents, rule.keys) != (agents, keys) for rule in rules):
             raise NotFoundError(f"no rule is for agents {agents!r}, keys {keys!r}; list the rules")
-        return self._set_rule(RuleMark(agents, keys, deleted=True), namespace, metadata)
+        return self._set_rule(RuleChange(agents, keys, deleted=True), namespace, metadata)
 
-    def retention(
+    def list_retention_rules(
         self, *, namespace: str | None = None, stale: bool = False
     ) -> list[RetentionRule]:
         """The rules of the namespace."""
@@ -94,11 +94,11 @@ class Retention(TimeTravel):
         agents: str = "",
         keys: str = "",
         versions: int = 0,
-        keep_for: float | timedelta = 0,
+        max_age: float | timedelta = 0,
         namespace: str | None = None,
     ) -> RetentionPreview:
         """What the namespace would lose if it had this rule, and what marks would save."""
-        rule = RuleMessage(**_rule(agents, keys, versions, keep_for).to_dict())
+        rule = RuleMessage(**_rule(agents, keys, versions, max_age).to_dict())
         request = self._request(wire.PreviewRuleRequest, namespace, rule=rule)
         return self._session.run(marks.preview_rule, request)
 
@@ -124,11 +124,11 @@ class Retention(TimeTravel):
         forks: bool = False,
         remove: bool = False,
         dry_run: bool = False,
-        wait_s: float = 600.0,
-        on_progress: Callable[[Erased], None] | None = None,
+        timeout: float | timedelta = 600.0,
+        on_progress: Callable[[ErasureStatus], None] | None = None,
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
-    ) -> Erased:
+    ) -> ErasureStatus:
         """Erases values for good: at every point, in every generation of the name, on every disk.
 
         Forks lose what they inherited from the agent. What the agent itself inherited can no longer
@@ -146,7 +146,7 @@ class Retention(TimeTravel):
             remove: With `everything`, also remove the agent in the same commit, if it still exists.
                 With `forks`, remove those, too.
             dry_run: Only report what would be erased and what would remain.
-            wait_s: How many seconds to wait until all members have cleared their disks.
+            timeout: How many seconds to wait until all members have cleared their disks.
             on_progress: Called once the erasure has committed, then whenever the pending members
                 change. Without it, a wait of more than 5 s is logged as a warning.
             namespace: The agent's namespace, if not the client's.
@@ -167,7 +167,7 @@ class Retention(TimeTravel):
             raise InvalidRequestError(
                 "remove=True needs everything=True and no before=; nothing was erased"
             )
-        what = ErasureMark(
+        what = ErasureChange(
             checked_name(key, "key", empty=True),
             checked_name(prefix, "prefix", empty=True),
             checked_number(before, "before"),
@@ -186,7 +186,7 @@ class Retention(TimeTravel):
         )
         if dry_run:
             return self._session.run(erasure.dry_run, request)
-        return self._session.run(erasure.erase, request, checked_wait_s(wait_s), on_progress)
+        return self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
 
     def _check_pending_writes(self, agent_id: str, before: int, namespace: str | None) -> None:
         def scan(prefix: str) -> list[StateResult]:
@@ -196,21 +196,23 @@ class Retention(TimeTravel):
             return (self._session.run(reads.scan, request))[0]
 
         # The permission to erase does not include reading, and must be enough to erase.
-        with suppress(NotPermittedError):
+        with suppress(PermissionDeniedError):
             if writes := scan(PENDING_WRITES):
                 check_erasable_before(agent_id, before, writes, scan(CHECKPOINTS))
 
-    def _set_rule(self, rule: RuleMark, namespace: str | None, metadata: Mapping[str, Any]) -> int:
+    def _set_rule(
+        self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
+    ) -> int:
         tx = self._transaction(namespace, metadata)
         tx._mark("", rule)
         what = "the rule of retention"
         return self._session.run(marks.committed, tx, what, "set it again: that does no harm")
 
 
-def _rule(agents: str, keys: str, versions: int, keep_for: float | timedelta) -> RuleMark:
-    return RuleMark(
+def _rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
+    return RuleChange(
         checked_name(agents, "agents", empty=True),
         checked_name(keys, "keys", empty=True),
         checked_number(versions, "versions"),
-        checked_us(keep_for, "keep_for", 0, _KEEP_FOR_US_MAX),
+        checked_us(max_age, "max_age", 0, _KEEP_FOR_US_MAX),
     )

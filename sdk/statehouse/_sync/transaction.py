@@ -33,7 +33,14 @@ class Transaction(ReadingTransaction):
         self._verified = verified
         self._session = session
 
-    def get(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
+    def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """The value of the key, or `default` if it has none; reads as `get_state` does."""
+        result = self.get_state(agent_id, key, namespace=namespace)
+        return result.value if result.exists else default
+
+    def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
         """Reads a key: this transaction's own write, else the committed value.
 
         All reads see the state at one commit_ts, chosen by the first. `commit` raises ConflictError

@@ -53,7 +53,9 @@ def revert(
             tx.require(claim)
         # An erasure leaves no new version of a key that is deleted, but it counts for every list.
         tx.list_keys(agent_id, prefix=min(versions), limit=1)
-        before = client.get_many(agent_id, versions, namespace, at=commit_ts - 1, verified=True)
+        before = client.get_many(
+            agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
+        )
         for key, version in versions.items():
             tx.require(agent_id, key, version=version)
         advice = "write the values that are right now"
@@ -61,7 +63,7 @@ def revert(
     return tx.commit_ts
 
 
-def restore(
+def rollback(
     client: Statehouse,
     agent_id: str,
     at: At,
@@ -84,7 +86,7 @@ def restore(
             tx.require(claim)
         # Also keys that did not differ, or were not there: others may write to them meanwhile.
         tx._require_unwritten(agent_id, prefix, diff.b)
-        before = client.get_many(agent_id, keys, namespace, at=diff.a, verified=True)
+        before = client.get_many(agent_id, keys, namespace=namespace, at=diff.a, verified=True)
         advice = "leave the key out by prefix=, or delete it first"
         _write_back(client, tx, agent_id, before, diff.a, advice)
     return tx.commit_ts

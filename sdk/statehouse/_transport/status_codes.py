@@ -55,20 +55,20 @@ REASONS: Final[dict[int, Meaning]] = {
     common.REASON_INTERNAL: Meaning(errors.ServerError, False, _NO),
     common.REASON_NOT_READY: Meaning(errors.UnavailableError, True, _ATTEMPT),
     # Of a commit, these leave a receipt as a conflict does; of a read, nothing is in doubt.
-    common.REASON_FUTURE_POINT: Meaning(errors.FuturePointError, False, _OPERATION),
+    common.REASON_FUTURE_POINT: Meaning(errors.PointOutOfRangeError, False, _OPERATION),
     common.REASON_LABEL_NOT_FOUND: Meaning(errors.LabelNotFoundError, False, _OPERATION),
     common.REASON_AGENT_NOT_FOUND: Meaning(errors.AgentNotFoundError, False, _OPERATION),
     common.REASON_AGENT_EXISTS: Meaning(errors.AgentExistsError, False, _OPERATION),
     common.REASON_LEASE_HELD: Meaning(errors.LeaseHeldError, False, _OPERATION),
     common.REASON_LEASE_LOST: Meaning(errors.LeaseLostError, False, _OPERATION),
     common.REASON_STALE_OWNER: Meaning(errors.StaleOwnerError, False, _OPERATION),
-    common.REASON_NOT_A_NUMBER: Meaning(errors.NotANumberError, False, _OPERATION),
-    common.REASON_BEFORE_BEGINNING: Meaning(errors.BeforeBeginningError, False, _ATTEMPT),
+    common.REASON_NOT_A_NUMBER: Meaning(errors.NotAnIntegerError, False, _OPERATION),
+    common.REASON_BEFORE_BEGINNING: Meaning(errors.PointOutOfRangeError, False, _ATTEMPT),
     common.REASON_UPGRADE_NEEDED: Meaning(errors.UpgradeNeededError, False, _ATTEMPT),
     common.REASON_TRIMMED: Meaning(errors.TrimmedError, False, _OPERATION),
     common.REASON_REWRITTEN: Meaning(errors.HistoryRewrittenError, False, _ATTEMPT),
     common.REASON_NOT_AUTHENTICATED: Meaning(errors.NotAuthenticatedError, False, _ATTEMPT),
-    common.REASON_NOT_PERMITTED: Meaning(errors.NotPermittedError, False, _ATTEMPT),
+    common.REASON_NOT_PERMITTED: Meaning(errors.PermissionDeniedError, False, _ATTEMPT),
 }
 
 _OP_ID_USELESS: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
@@ -242,16 +242,16 @@ def _error_from_details(
     if kind is errors.TooLargeError:
         limit = details.limit
         return errors.TooLargeError(message, limit.name, limit.maximum, limit.actual)
-    if kind is errors.NotPermittedError:
+    if kind is errors.PermissionDeniedError:
         denied = details.denied
-        return errors.NotPermittedError(message, denied.user, denied.verb, denied.scope)
+        return errors.PermissionDeniedError(message, denied.user, denied.verb, denied.scope)
     if kind is errors.TrimmedError:
         return errors.TrimmedError(message, details.earliest)
     if kind is errors.HistoryRewrittenError:
         return errors.HistoryRewrittenError(f"{address}: {message}", details.earliest)
-    if kind is errors.NotANumberError and details.conflicts:
+    if kind is errors.NotAnIntegerError and details.conflicts:
         there = details.conflicts[0]
-        return errors.NotANumberError(message, there.agent_id, there.key, there.holds)
+        return errors.NotAnIntegerError(message, there.agent_id, there.key, there.holds)
     if kind is errors.OverloadedError:
         quota = details.limit
         wait_s = details.retry_after_ms / 1000

@@ -12,27 +12,27 @@ from statehouse.models import cluster, explanation, history, leases
 from statehouse.models.diff import Diff, KeyChange, same
 from statehouse.models.events import (
     ACTIONS,
-    MARKS,
-    BanMark,
+    CHANGE_TYPES,
     Metadata,
     Operation,
     Proof,
     ReplayEvent,
+    RevocationChange,
 )
-from statehouse.models.state import Facts, StateResult, datetime_of_us
+from statehouse.models.state import Model, StateResult, datetime_of_us
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
-    from statehouse.models.events import Mark
+    from statehouse.models.events import SystemChange
 
 
 _NO_METADATA = Metadata()
 _PLAIN: Final = frozenset((bool, bytes, float, int, str))
 
-Model = TypeVar("Model", bound=Facts)
+ModelT = TypeVar("ModelT", bound=Model)
 
 
 def value_of(message: common_pb2.Value) -> values.StateValue:
@@ -135,7 +135,7 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
     return Operation(key, value, version, deleted, *scope, mark, None, erased, trimmed, action)
 
 
-def facts_of(kind: type[Model], *messages: Any, **facts: Any) -> Model:
+def facts_of(kind: type[ModelT], *messages: Any, **facts: Any) -> ModelT:
     """A model of these facts and, for its other fields, of the first message that has each."""
     for name, index, field in _fields_of(kind.__slots__, *map(type, messages)):
         if name not in facts:
@@ -171,11 +171,11 @@ def as_read(fact: Any) -> Any:
     return tuple(map(as_read, fact))
 
 
-def mark_of(message: state_pb2.Mark) -> Mark:
+def mark_of(message: state_pb2.Mark) -> SystemChange:
     """A mark as it is read."""
     kind: Any = message.WhichOneof("mark") or "label"
     renamed = {"position": message.cursor.through} if kind == "cursor" else {}
-    return facts_of(MARKS[kind], getattr(message, kind), **renamed)
+    return facts_of(CHANGE_TYPES[kind], getattr(message, kind), **renamed)
 
 
 def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeStatus:
@@ -220,10 +220,8 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
             cluster.AccessToken,
             cluster.Grant,
             cluster.Member,
-            cluster.Quota,
             cluster.StateCopy,
             cluster.StateFile,
-            BanMark,
             explanation.Read,
             history.FieldBlame,
             history.ForkPoint,
@@ -234,6 +232,8 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "Agent": lambda one: one.agent_id,
     "AccessRole": lambda one: facts_of(cluster.Role, one, one.role),
     "AccessUser": lambda one: facts_of(cluster.User, one, one.user),
+    "BanMark": partial(facts_of, RevocationChange),
+    "Quota": lambda one: facts_of(cluster.Quota, one, watchers=one.followers),
     "Cursor": lambda one: facts_of(history.Cursor, one, position=one.through),
     "Event": lambda event: event_of(event, "", ""),
     "EventOperation": operation_of,

@@ -15,14 +15,14 @@ from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
 from statehouse.models.ancestry import MERGED, MERGED_KEYS
-from statehouse.models.events import CursorMark
+from statehouse.models.events import CursorChange, RoleChange
 from statehouse.models.history import Head
 from statehouse.models.state import Get, us_of_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from statehouse.models.events import Mark
+    from statehouse.models.events import SystemChange
     from statehouse.models.state import At, Scan
 
 
@@ -79,12 +79,15 @@ def checked_us(given: Any, what: str, least_us: int, most_us: int) -> int:
     return round(seconds * 1e6)
 
 
-def checked_wait_s(given: Any, what: str = "wait_s") -> float:
-    """How many seconds to wait; infinite: for as long as anybody can."""
-    # Not less than 0 is what no comparison says of "not a number".
-    if not isinstance(given, int | float) or isinstance(given, bool) or not given >= 0:
-        raise InvalidRequestError(f"{what} is {given!r:.60}; give seconds, 0 or more")
-    return min(given, WAIT_S_MAX)
+def checked_wait_s(given: Any, what: str = "timeout") -> float:
+    """Validate a timeout given in seconds or as a timedelta; infinity becomes the longest wait."""
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    # Written as "not >= 0" so that NaN is rejected too.
+    if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not seconds >= 0:
+        raise InvalidRequestError(
+            f"{what} is {given!r:.60}; give seconds or a timedelta, 0 or more"
+        )
+    return min(seconds, WAIT_S_MAX)
 
 
 def page(prefix: str, limit: int | None, after: str, reverse: bool) -> state.Page | None:
@@ -306,11 +309,13 @@ def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
     return build(history.VerifyRequest, namespace=namespace, agent_id=agent_id)
 
 
-def mark(mark: Mark, if_version: int | None = None) -> state.Mark:
+def mark(mark: SystemChange, if_version: int | None = None) -> state.Mark:
     """A mark as it is sent; if_version: only if the mark has this version, 0: was never set."""
     facts = mark.to_dict()
-    if isinstance(mark, CursorMark):
+    if isinstance(mark, CursorChange):
         facts["through"] = facts.pop("position")
+    elif isinstance(mark, RoleChange):
+        facts["quota"]["followers"] = facts["quota"].pop("watchers")
     message: dict[str, Any] = {mark.kind: facts, "if_version_given": if_version is not None}
     return state.Mark(if_version=if_version or 0, **message)
 

@@ -34,7 +34,7 @@ def access() -> None:
 
 
 def _quota(text: str) -> Quota:
-    """Reads commits_per_s=10,followers=2."""
+    """Reads commits_per_s=10,watchers=2."""
     from statehouse.models.cluster import Quota
 
     given: dict[str, int] = {}
@@ -60,7 +60,7 @@ def _quota(text: str) -> Quota:
     "--quota",
     type=_quota,
     metavar="NAME=NUMBER[,...]",
-    help="What each user may ask of a node: commits_per_s, reads_per_s, bytes_per_s, followers.",
+    help="What each user may ask of a node: commits_per_s, reads_per_s, bytes_per_s, watchers.",
 )
 @remove_option
 @reason_option
@@ -84,13 +84,13 @@ def role(
             "give --may VERBS --on SCOPE, as often as you like, --quota, or --remove"
         )
     if remove:
-        commit_ts = settings.client.remove_role(name, **settings.about)
+        commit_ts = settings.client.auth.remove_role(name, **settings.about)
         settings.show_commit(f"removed role {name}", commit_ts)
         return
     pairs = zip(scopes, verbs, strict=True)
     grants = [Grant.on(scope, *some.replace(" ", "").split(",")) for scope, some in pairs]
     quota = quota or NO_QUOTA
-    commit_ts = settings.client.set_role(name, grants, quota, **settings.about)
+    commit_ts = settings.client.auth.set_role(name, grants, quota, **settings.about)
     settings.show(
         {"name": name, "grants": grants, "quota": quota, "commit_ts": commit_ts},
         f"role {name} may {_bounds(grants, quota)}",
@@ -114,10 +114,10 @@ def user(settings: Settings, name: str, roles: tuple[str, ...], remove: bool) ->
     if remove == bool(roles):
         raise click.UsageError("give --role, once or more, or --remove")
     if remove:
-        commit_ts = settings.client.remove_user(name, **settings.about)
+        commit_ts = settings.client.auth.remove_user(name, **settings.about)
         settings.show_commit(f"removed user {name}", commit_ts)
         return
-    commit_ts = settings.client.set_user(name, roles, **settings.about)
+    commit_ts = settings.client.auth.set_user(name, roles, **settings.about)
     settings.show(
         {"name": name, "roles": sorted(roles), "commit_ts": commit_ts},
         f"user {name} has the roles {', '.join(sorted(roles))}",
@@ -153,10 +153,10 @@ def new_token(settings: Settings, user: str, expires: int | None, file: Path | N
         except (OverflowError, ValueError):
             raise click.UsageError("--expires is too long: without it a token never ends") from None
     client = settings.client
-    client.credentials_with("")
+    client.auth.export_credentials("")
     with _private_file(file) as opened:
-        made = client.new_token(user, ends_at, **settings.about)
-        opened.write(f"# Whoever has this file is {user}.\n{client.credentials_with(made)}")
+        made = client.auth.create_token(user, ends_at, **settings.about)
+        opened.write(f"# Whoever has this file is {user}.\n{client.auth.export_credentials(made)}")
     settings.show(
         {"file": str(file), "token_id": made.split("_")[1]},
         f"give {file} to {user}, and to nobody else",
@@ -182,7 +182,7 @@ def _private_file(file: Path) -> Iterator[TextIO]:
 @reason_option
 def revoke(settings: Settings, token_id: str) -> None:
     """End the token TOKEN_ID at once, on open connections too. `access show` lists them."""
-    commit_ts = settings.client.revoke_token(token_id, **settings.about)
+    commit_ts = settings.client.auth.revoke_token(token_id, **settings.about)
     settings.show_commit(f"revoked {token_id}", commit_ts)
 
 
@@ -216,7 +216,10 @@ def ban(settings: Settings, certificate: str, lift: bool, earlier: bool, owner: 
     except click.ClickException as error:
         left = _token_left(settings, Path(certificate))
         raise click.ClickException(f"{error.message}. {left}" if left else error.message) from None
-    commit_ts = settings.client.ban(serial, lift=lift, **settings.about)
+    auth = settings.client.auth
+    commit_ts = (auth.unrevoke_certificate if lift else auth.revoke_certificate)(
+        serial, **settings.about
+    )
     done = "counts again" if lift else "is banned"
     settings.show({"serial": serial, "commit_ts": commit_ts}, f"certificate {serial} {done}")
     if not lift and (left := _token_left(settings, Path(certificate))):
@@ -231,7 +234,10 @@ def _ban_earlier(settings: Settings, file: Path, owner: str | None, lift: bool) 
     owner = owner or named
     if not owner:
         raise click.UsageError(f"{file} does not say whose it is; add --of user/NAME")
-    commit_ts = settings.client.ban_earlier(owner, begin, lift=lift, **settings.about)
+    if lift:
+        commit_ts = settings.client.auth.unrevoke_certificates_before(owner, **settings.about)
+    else:
+        commit_ts = settings.client.auth.revoke_certificates_before(owner, begin, **settings.about)
     settings.show(
         {"owner": owner, "began_before": None if lift else begin, "commit_ts": commit_ts},
         f"certificates of {owner} from before {file} {'count again' if lift else 'are banned'}",
@@ -247,7 +253,7 @@ def _token_left(settings: Settings, file: Path) -> str:
     if not token:
         return ""
     digest = sha256(str(token).encode()).hexdigest()
-    for user in settings.client.access().users:
+    for user in settings.client.auth.describe().users:
         for known in user.tokens:
             if known.digest == digest:
                 return (
@@ -292,7 +298,7 @@ def _reading(file: Path) -> Iterator[None]:
 @command(group=access)
 def show(settings: Settings) -> None:
     """Show all users and roles, and since when they are as they are."""
-    found = settings.client.access()
+    found = settings.client.auth.describe()
     if settings.json:
         output.json_document(found)
         return
@@ -327,7 +333,7 @@ def check(settings: Settings, user: str, verb: str, scope: str) -> None:
     namespace, _, agent = scope.partition("/")
     if not agent and namespace != "*":
         scope = f"all of the namespace {namespace}"
-    found = settings.client.check_access(verb, agent, user=user, namespace=namespace)
+    found = settings.client.auth.check_access(verb, agent, user=user, namespace=namespace)
     if settings.json:
         output.json_document(found)
     elif found.allowed:
@@ -341,7 +347,7 @@ def log(settings: Settings) -> None:
     """Show every change of users and roles, with who made it and why."""
     settings.show_table(
         ("TIME", "COMMIT_TS", "BY", "CHANGE", "REASON"),
-        settings.client.access_log(),
+        settings.client.auth.audit_log(),
         lambda event: (
             format_ts(event.committed_at),
             event.commit_ts,

@@ -179,7 +179,7 @@ def _check_members(authority: Authority) -> None:
 
     give_up_at_s = time.monotonic() + _LOADING_S
     with Statehouse(credentials=authority.folder / "admin.toml") as client:
-        status = client.cluster_status()
+        status = client.cluster.status()
         if not status.leader_name:
             raise AuthorityRefused(
                 f"{status.name} knows no leader, so its list of members may be incomplete; nothing "
@@ -198,7 +198,7 @@ def _check_members(authority: Authority) -> None:
 
 def _issuer(client: Statehouse, member: Member) -> str:
     try:
-        return client.cluster_status(member.client_address).certificate_issuer
+        return client.cluster.status(member.client_address).certificate_issuer
     except StatehouseError as error:
         raise AuthorityRefused(
             f"{member.name} does not say which certificate it has: {error}; start it, or remove it "

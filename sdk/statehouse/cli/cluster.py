@@ -45,7 +45,7 @@ def cluster() -> None:
 @command(group=cluster, scope=False)
 def status(settings: Settings) -> None:
     """Show the state of each node. Exit code 1 unless all answer and follow one leader."""
-    first = settings.client.cluster_status()
+    first = settings.client.cluster.status()
     silent: dict[str, str] = {}
     nodes = {
         member.name: _status_at(settings, member.client_address, silent) for member in first.members
@@ -195,11 +195,11 @@ def _status_at(settings: Settings, address: str, silent: dict[str, str]) -> Node
     """What the node there says of itself; else None, and `silent` gets the reason."""
     try:
         try:
-            return settings.client.cluster_status(address)
+            return settings.client.cluster.status(address)
         except HistoryReplacedError:
             # A client speaks with one cluster only.
             with settings.new_client(address) as other:
-                return other.cluster_status(address)
+                return other.cluster.status(address)
     except StatehouseError as error:
         silent[address] = str(error)
         return None
@@ -216,7 +216,7 @@ def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple
 @command(group=cluster, scope=False)
 def members(settings: Settings) -> None:
     """List the members, as the node that answers knows them."""
-    _show_members(settings, settings.client.cluster_status().members)
+    _show_members(settings, settings.client.cluster.status().members)
 
 
 def _show_members(settings: Settings, members: Sequence[Member]) -> None:
@@ -257,7 +257,7 @@ def _add(client: Statehouse, peer_address: str) -> Iterator[AddProgress]:
     for attempt in range(1, ADDITIONS_MAX + 1):
         has_begun = False
         try:
-            for step in client.add_member(peer_address):
+            for step in client.cluster.add_member(peer_address):
                 has_begun = True
                 yield step
             return
@@ -266,7 +266,7 @@ def _add(client: Statehouse, peer_address: str) -> Iterator[AddProgress]:
                 raise
         except MembershipError:
             # The interrupted one may have been done.
-            members = client.cluster_status().members if attempt > 1 else ()
+            members = client.cluster.status().members if attempt > 1 else ()
             added = [one for one in members if one.voter and one.peer_address == peer_address]
             if not added:
                 raise
@@ -288,7 +288,7 @@ def _progress(step: AddProgress) -> str:
 @command("name", group=cluster, scope=False)
 def remove(settings: Settings, name: str) -> None:
     """Remove the member NAME; a leader hands its lead over first."""
-    remaining = settings.client.remove_member(name)
+    remaining = settings.client.cluster.remove_member(name)
     if not settings.json:
         output.line(f"{name} is no longer a member")
     _show_members(settings, remaining)
@@ -298,7 +298,7 @@ def remove(settings: Settings, name: str) -> None:
 @click.argument("name", default="")
 def transfer(settings: Settings, name: str) -> None:
     """Make NAME the leader. Without it, the member with the longest log."""
-    leader = settings.client.transfer_leadership(name or None)
+    leader = settings.client.cluster.transfer_leadership(name or None)
     document = {"leader_name": leader.name, "leader_address": leader.address, "term": leader.term}
     settings.show(document, f"{leader.name} leads, in term {leader.term}")
 

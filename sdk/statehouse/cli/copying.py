@@ -112,7 +112,7 @@ class Copying:
 
     def _attempt(self, writer: Writer) -> Manifest:
         node = self._choose()
-        parts = iter(self._client.copy_state(node.address, tuple(self._tables)))
+        parts = iter(self._client.cluster.stream_backup(node.address, tuple(self._tables)))
         copy = next(parts, None)
         if not isinstance(copy, StateCopy):
             raise ProtocolError(f"{node.name} does not say what it copies")
@@ -185,7 +185,7 @@ class Copying:
         give_up_at_s = time.monotonic() + _CATCH_UP_S
         while preferred.commit_ts < self._required_ts and time.monotonic() < give_up_at_s:
             time.sleep(_POLL_S)
-            preferred = self._client.cluster_status(preferred.address)
+            preferred = self._client.cluster.status(preferred.address)
         current = [node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts]
         if not current:
             raise self._behind(newest.name, newest.commit_ts)
@@ -196,7 +196,7 @@ class Copying:
 
     def _serving_nodes(self) -> list[NodeStatus]:
         """The members that can be copied; raises UnavailableError if there are none."""
-        status = self._client.cluster_status()
+        status = self._client.cluster.status()
         if self._node and self._node not in {member.name for member in status.members}:
             names = ", ".join(member.name for member in status.members)
             raise InvalidRequestError(
@@ -206,7 +206,7 @@ class Copying:
         for member in status.members:
             if self._node in ("", member.name):
                 try:
-                    node = self._client.cluster_status(member.client_address)
+                    node = self._client.cluster.status(member.client_address)
                 except StatehouseError as error:
                     reason = str(error)
                     continue

@@ -71,7 +71,7 @@ def merge(
     It is one transaction. If both changed a key differently, nothing is written, such keys are
     listed, and the exit code is 1; --choose decides for them.
     """
-    options |= {"choose": _chosen(choices), "source_at": at, "atomic": not in_parts}
+    options |= {"strategy": _chosen(choices), "source_at": at, "atomic": not in_parts}
     settings.reason = settings.reason or "merge"
     try:
         merged = settings.client.merge(source, target, **options, **settings.about)

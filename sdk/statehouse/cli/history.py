@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 @click.option("--limit", type=click.IntRange(min=0), default=0, help="So many versions; 0: all.")
 def history(settings: Settings, agent: str, key: str, newest_first: bool, limit: int) -> None:
     """Show every version of KEY of AGENT. With when, who and why; deletes too."""
-    versions = settings.client.history(agent, key, newest_first=newest_first, limit=limit or None)
+    versions = settings.client.history(agent, key, reverse=newest_first, limit=limit or None)
     if not output.each(versions if settings.json else (_text(agent, one) for one in versions)):
         output.fail(f"Key not found: agent {agent!r} never had {key!r}")
 
@@ -149,7 +149,7 @@ def list_labels(settings: Settings, agent: str) -> None:
     """List the labels of AGENT, and when each was set."""
     settings.show_table(
         ("NAME", "COMMIT_TS", "SET"),
-        settings.client.labels(agent),
+        settings.client.list_labels(agent),
         lambda label: (label.name, label.commit_ts, format_ts(label.set_at_time)),
         nothing=f"Agent {agent!r} has no labels.",
     )

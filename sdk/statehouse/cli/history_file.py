@@ -14,7 +14,14 @@ from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from statehouse.models.diff import same
-from statehouse.models.events import MARKS, ForkMark, Metadata, Operation, Proof, ReplayEvent
+from statehouse.models.events import (
+    CHANGE_TYPES,
+    ForkChange,
+    Metadata,
+    Operation,
+    Proof,
+    ReplayEvent,
+)
 from statehouse.models.proofs import leaves_out
 from statehouse.models.state import bytes_of
 
@@ -99,7 +106,7 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
             raise FileError(f"line {number} is no event: {error!r}") from None
         for operation in event.operations:
             named.add(operation.agent_id)
-            if isinstance(operation.mark, ForkMark):
+            if isinstance(operation.mark, ForkChange):
                 parents[operation.agent_id] = str(operation.mark.parent_id)
         if leaves_out(event):
             raise FileError(f"line {number} leaves out a part of commit {event.commit_ts}")
@@ -192,7 +199,7 @@ def _operation_of(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     version = _fact(row, "version", int)
     if "mark" in row:
         facts = dict(row["mark"])
-        mark = MARKS[facts.pop("kind")](**facts)
+        mark = CHANGE_TYPES[facts.pop("kind")](**facts)
         return Operation("", None, version, mark=mark, **scope), None
     key, raw, erased = _fact(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
     if row["value"] is not None and (raw is not None or row["deleted"] or erased):

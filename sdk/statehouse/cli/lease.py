@@ -19,7 +19,7 @@ def list_leases(settings: Settings, agent: str | None) -> None:
     """List who holds what now: of AGENT, or of the whole namespace."""
     settings.show_table(
         ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT_TS"),
-        settings.client.leases(agent),
+        settings.client.list_leases(agent),
         lambda held: (
             held.agent_id,
             held.name or "(claim)",
@@ -40,6 +40,6 @@ def end(settings: Settings, agent: str, name: str) -> None:
 
     The holder is not asked: what it writes from then on with the lease is refused.
     """
-    commit_ts = settings.client.end_lease(agent, name, **settings.about)
+    commit_ts = settings.client.revoke_lease(agent, name, **settings.about)
     document = {"agent_id": agent, "name": name, "commit_ts": commit_ts}
     settings.show(document, f"ended {name or 'the claim'}")

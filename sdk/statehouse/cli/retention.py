@@ -12,7 +12,7 @@ from statehouse.cli.settings import ACTOR, Settings, command, duration, reason_o
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from statehouse.models.cluster import Erased
+    from statehouse.models.cluster import ErasureStatus
 
 _FORKS_SHOWN = 100
 _agents_option = click.option("--agents", default="", help="Only agents with this prefix.")
@@ -32,7 +32,7 @@ def retention() -> None:
 )
 @click.option(
     "--for",
-    "keep_for",
+    "max_age",
     type=duration,
     metavar="DURATION",
     default="0h",
@@ -47,7 +47,7 @@ def set_rule(settings: Settings, everything: bool, dry_run: bool, **rule: Any) -
     With --versions and --for, a version is kept as long as either says so. What a label, a fork or
     a cursor needs is always kept, and so is the last hour.
     """
-    if everything == bool(rule["versions"] or rule["keep_for"]):
+    if everything == bool(rule["versions"] or rule["max_age"]):
         raise click.UsageError("say what to keep: --versions, --for or both, or --everything")
     if not dry_run:
         commit_ts = settings.client.set_retention(**rule, **settings.about)
@@ -70,7 +70,7 @@ def list_rules(settings: Settings) -> None:
     """List the rules of the namespace."""
     settings.show_table(
         ("AGENTS", "KEYS", "KEPT"),
-        settings.client.retention(),
+        settings.client.list_retention_rules(),
         lambda rule: (f"{rule.agents}*", f"{rule.keys}*", str(rule)),
         nothing="There are no rules: everything is kept.",
     )
@@ -86,14 +86,14 @@ def delete_rule(settings: Settings, agents: str, keys: str) -> None:
     settings.show_commit("deleted", commit_ts)
 
 
-def _show_progress(erased: Erased) -> None:
+def _show_progress(erased: ErasureStatus) -> None:
     output.note(
         f"committed at commit_ts {erased.commit_ts}; "
         f"waiting for the disks of {', '.join(erased.waiting)}"
     )
 
 
-def _describe(erased: Erased) -> Iterator[str]:
+def _describe(erased: ErasureStatus) -> Iterator[str]:
     """Yields the lines that report an erasure or its dry run."""
     if erased.dry_run:
         yield f"would erase {_extent(erased)}"
@@ -118,7 +118,7 @@ def _describe(erased: Erased) -> Iterator[str]:
         yield "there may be more copies: too many to list, or in agents that you may not read"
 
 
-def _extent(erased: Erased) -> str:
+def _extent(erased: ErasureStatus) -> str:
     text = f"{erased.version_count} version(s) of {erased.key_count} key(s) of agent {erased.agent}"
     return f"{text}, with its removal" if erased.removed else text
 
@@ -132,7 +132,7 @@ def _extent(erased: Erased) -> str:
 @click.option("--remove", is_flag=True, help="With --everything: also remove the agent.")
 @click.option("--dry-run", is_flag=True, help="Only list what would go and what would remain.")
 @click.option("--reason", default="", help="Why; kept for ever. Required, except for a dry run.")
-@click.option("--wait", "wait_s", default=600.0, show_default=True, help="Seconds for all disks.")
+@click.option("--wait", "timeout", default=600.0, show_default=True, help="Seconds for all disks.")
 def erase(
     settings: Settings, agent: str, key: str, prefix: str, everything: bool, **options: Any
 ) -> None:
@@ -159,7 +159,7 @@ def erase(
         output.note("Ctrl-C takes no erasure back: erase again to learn if it was made")
         raise
     settings.show(erased.to_dict(), "\n".join(_describe(erased)))
-    if erased.waiting and options["wait_s"]:
+    if erased.waiting and options["timeout"]:
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 

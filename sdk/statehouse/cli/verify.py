@@ -86,7 +86,7 @@ def _verify_file(settings: Settings, path: Path) -> None:
 
 def _verify_cluster(settings: Settings, agent: str) -> None:
     client = settings.client
-    members = client.cluster_status().members
+    members = client.cluster.status().members
     if not members:
         raise click.ClickException("the node that answers is in no cluster yet: ask another one")
     verdicts = [_check_node(client, agent, one.name, one.client_address) for one in members]

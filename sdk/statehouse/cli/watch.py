@@ -67,7 +67,7 @@ def list_cursors(settings: Settings) -> None:
     """List the cursors of the namespace, with their positions."""
     settings.show_table(
         ("NAME", "THROUGH", "AGENT", "PREFIX"),
-        settings.client.cursors(),
+        settings.client.list_cursors(),
         lambda cursor: (cursor.name, cursor.position, cursor.agent_id or "(all)", cursor.prefix),
         nothing=f"Namespace {settings.namespace!r} has no cursors.",
     )

@@ -122,7 +122,7 @@ def append(settings: Settings, agent: str, prefix: str, value: Any, ttl: float |
 def add(settings: Settings, agent: str, key: str, number: int) -> None:
     """Add NUMBER to the whole number in KEY of AGENT. By default 1; an absent key counts as 0."""
     tx = settings.client.begin_transaction(**settings.about)
-    tx.add(agent, key, number)
+    tx.increment(agent, key, number)
     _commit(tx, f"get {agent} {key}")
     total = tx.results[0]
     text = f"added to {key}, which was then erased" if total is None else f"{key} is {total}"
@@ -140,7 +140,7 @@ def delete(settings: Settings, agent: str, key: str, if_version: int | None) -> 
     """Delete KEY of AGENT; its history stays. Exit code 1 if it holds no value."""
     tx = settings.client.begin_transaction(**settings.about)
     # The read becomes part of the transaction: what is deleted is what was seen.
-    if not tx.get(agent, key).exists:
+    if not tx.get_state(agent, key).exists:
         tx.abort()
         raise click.ClickException(f"Key not found: agent {agent!r} has no {key!r} to delete")
     tx.delete(agent, key, if_version=if_version)
@@ -201,7 +201,7 @@ def restore(settings: Settings, agent: str, at: Point | None, prefix: str) -> No
     """Make AGENT what it was at a point. Its history stays."""
     if at is None:
         raise click.UsageError("give the point with --at: a commit_ts, a time or a label")
-    made = settings.client.restore(agent, at, prefix=prefix, **settings.about)
+    made = settings.client.rollback(agent, at, prefix=prefix, **settings.about)
     if not made:
         settings.check_known(agent)
     text = f"restored agent {agent}: commit_ts {made}"

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
-from statehouse import FuturePointError, InvalidRequestError
+from statehouse import InvalidRequestError, PointOutOfRangeError
 
 if TYPE_CHECKING:
     from statehouse.console.request_context import Visit
@@ -53,7 +53,7 @@ async def seen(visit: Visit, commit_ts: int | None) -> None:
     while asyncio.get_running_loop().time() < ends_s:
         try:
             await visit.console.client.as_of(commit_ts, namespace=visit.namespace, stale=True)
-        except FuturePointError:
+        except PointOutOfRangeError:
             await asyncio.sleep(0.02)
         else:
             return

@@ -47,7 +47,7 @@ class Nodes:
     async def _ask(self, address: str) -> Node:
         try:
             async with asyncio.timeout(ANSWER_S):
-                status = await self._client.cluster_status(address or None)
+                status = await self._client.cluster.status(address or None)
                 return Node(address or status.address, status)
         except TimeoutError:
             return Node(address, None, "no answer")

@@ -208,7 +208,7 @@ class Source:
 
     async def labels(self, agent_id: str) -> list[Label]:
         """The labels that people and programs gave it, but not those that keep merges."""
-        found = await self.client.labels(agent_id, **self._about)
+        found = await self.client.list_labels(agent_id, **self._about)
         return [one for one in found if not one.name.startswith(("merged/", "merged-keys/"))]
 
     # -- One key --------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ class Source:
         """The versions of a key up to a commit, the newest first; before: only earlier ones."""
         options: dict[str, Any] = self._about | {"end_ts": at, "after_version": before}
         found = self.client.history(
-            agent_id, key, newest_first=True, limit=limit, preview_bytes=preview_bytes, **options
+            agent_id, key, reverse=True, limit=limit, preview_bytes=preview_bytes, **options
         )
         return [version async for version in found]
 

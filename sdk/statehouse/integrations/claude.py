@@ -160,7 +160,7 @@ class StatehouseSessionStore(SessionStore):
         if subpath:
             tx.create(agent_id, f"subpath/{subpath}", None)
             return
-        before = await tx.get(agent_id, "summary")
+        before = await tx.get_state(agent_id, "summary")
         summary: SessionSummaryEntry | None = None
         if before.exists:
             data = decoded(before.value)
@@ -220,7 +220,7 @@ async def _delete_some(tx: AsyncTransaction, key: SessionKey, erase: bool) -> bo
     for prefix in prefixes:
         keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
     has_more = len(keys) == OPERATIONS_MAX
-    listing = await tx.get(agent_id, f"subpath/{subpath}")
+    listing = await tx.get_state(agent_id, f"subpath/{subpath}")
     if listing.exists and not has_more:
         keys.append(listing.key)
     for name in keys:

@@ -43,7 +43,7 @@ def delete_agent(client: Any, agent_id: str, *, erase: bool, **metadata: Any) ->
     with suppress(AgentNotFoundError):
         if erase:
             yield client.erase(
-                agent_id, everything=True, remove=True, forks=True, wait_s=0, **metadata
+                agent_id, everything=True, remove=True, forks=True, timeout=0, **metadata
             )
         else:
             yield client.remove_agent(agent_id, **metadata)
@@ -80,7 +80,7 @@ def erase_values(
     Args:
         client: A `Statehouse` or an `AsyncStatehouse`.
         agent_id: The agent that has the keys.
-        keys: Erased first, in this order.
+        keys: ErasureStatus first, in this order.
         prefixes: Erased after the keys, in this order.
         before: Only values written before this commit_ts are erased; 0 means all.
         **metadata: Stored with each commit, and never erased.
@@ -88,7 +88,7 @@ def erase_values(
     targets = [{"key": key} for key in keys] + [{"prefix": prefix} for prefix in prefixes]
     for target in targets:
         with suppress(AgentNotFoundError, NotFoundError):
-            yield client.erase(agent_id, **target, before=before, wait_s=0, **metadata)
+            yield client.erase(agent_id, **target, before=before, timeout=0, **metadata)
 
 
 def schedule_erasure(

@@ -79,7 +79,7 @@ class HashedKeys:
         """Commits what ``write(tx, secret)`` does, and creates the secret if there is none."""
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             tx = client.begin_transaction(**metadata)
-            stored = yield tx.get(self._agent_id, SECRET)
+            stored = yield tx.get_state(self._agent_id, SECRET)
             secret = (yield from self.secret(tx, stored)) or token_bytes(SECRET_BYTES)
             try:
                 write(tx, secret)

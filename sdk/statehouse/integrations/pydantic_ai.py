@@ -248,7 +248,7 @@ class StatehouseConversationStore(ConversationStore):
         self, tx: AsyncTransaction, conversation_id: str, expected_revision: str | None
     ) -> ConversationRecord | None:
         """The stored record, if it has the expected revision. Raises ConversationConflict."""
-        row = await tx.get(self._agent_id, _record_key(conversation_id))
+        row = await tx.get_state(self._agent_id, _record_key(conversation_id))
         stored = _decoded(_RECORD, row.value) if row.exists else None
         if (stored.revision if stored else None) != expected_revision:
             raise ConversationConflict(conversation_id)
@@ -293,15 +293,15 @@ class StatehouseConversationStore(ConversationStore):
         if entry.parent_id is None:
             return entry.id, 0
         line, place = await self._find(tx, entry.parent_id, conversation_id)
-        following = await tx.get(self._agent_id, _line_key(line, place + 1))
+        following = await tx.get_state(self._agent_id, _line_key(line, place + 1))
         return (entry.id, 0) if following.exists else (line, place + 1)
 
     async def _find(
         self, tx: AsyncTransaction, entry_id: str, conversation_id: str
     ) -> tuple[str, int]:
         """The line and place of a stored entry. Raises ConversationConflict if it is gone."""
-        row = await tx.get(self._agent_id, _entry_key(entry_id))
-        if not row.exists or not await tx.get(self._agent_id, _line_key(*_place(row))):
+        row = await tx.get_state(self._agent_id, _entry_key(entry_id))
+        if not row.exists or not await tx.get_state(self._agent_id, _line_key(*_place(row))):
             raise ConversationConflict(conversation_id)
         return _place(row)
 

@@ -1,1 +1,29 @@
-"""Defines the plain data that calls return, and works with it without a cluster."""
+"""Result types. Most are exported by `statehouse`; the change records only here."""
+
+from statehouse.models.events import (
+    CursorChange,
+    ErasureChange,
+    ForkChange,
+    LabelChange,
+    LeaseChange,
+    RemovalChange,
+    RevocationChange,
+    RoleChange,
+    RuleChange,
+    SystemChange,
+    UserChange,
+)
+
+__all__ = [
+    "CursorChange",
+    "ErasureChange",
+    "ForkChange",
+    "LabelChange",
+    "LeaseChange",
+    "RemovalChange",
+    "RevocationChange",
+    "RoleChange",
+    "RuleChange",
+    "SystemChange",
+    "UserChange",
+]

@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from statehouse.errors import InvalidRequestError
-from statehouse.models.state import Facts, datetime_of_us
+from statehouse.models.state import Model, datetime_of_us
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from statehouse.models.events import BanMark
+    from statehouse.models.events import RevocationChange
 
 
 @dataclass(frozen=True, slots=True)
-class Member(Facts):
+class Member(Model):
     """One member, as the answering node sees it.
 
     Only the leader knows `match_index`, and `problem`: why the member cannot store the state that
@@ -35,7 +35,7 @@ class Member(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeStatus(Facts):
+class NodeStatus(Model):
     """What one node knows of itself and its cluster; nothing of it is confirmed by a majority.
 
     role is leader, follower, candidate, joiner or removed; lifecycle is the phase of the node
@@ -80,7 +80,7 @@ class NodeStatus(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class AddProgress(Facts):
+class AddProgress(Model):
     """How far a new member is: phase is preparing, snapshot, catching_up or voting (a member)."""
 
     phase: str
@@ -91,7 +91,7 @@ class AddProgress(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RemainingCopy(Facts):
+class RemainingCopy(Model):
     """An agent that still holds values under the erased keys, now or in its history."""
 
     agent: str
@@ -112,7 +112,7 @@ class RemainingCopy(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Erased(Facts):
+class ErasureStatus(Model):
     """What an erasure covered, what it left, and which members have cleared their disks.
 
     `statehoused restore --erased` reads `to_dict()` as JSON, and repeats the erasure.
@@ -140,7 +140,7 @@ class Erased(Facts):
     version_count: int = 0
     keys: tuple[str, ...] = ()
     """The first 100 of those keys."""
-    forks: tuple[Erased, ...] = ()
+    forks: tuple[ErasureStatus, ...] = ()
     """The erasures that `forks=True` committed first; `cleared` and `waiting` here cover them."""
     remaining: tuple[RemainingCopy, ...] = ()
     """The first 100 related agents that may still hold the values."""
@@ -149,7 +149,7 @@ class Erased(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class StateFile(Facts):
+class StateFile(Model):
     """One file of a node's state; a table has a fingerprint that no other table ever has."""
 
     name: str
@@ -158,8 +158,8 @@ class StateFile(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class StateCopy(Facts):
-    """What `copy_state` copies: all commits of a cluster up to `commit_ts`."""
+class StateCopy(Model):
+    """What `stream_backup` copies: all commits of a cluster up to `commit_ts`."""
 
     cluster_id: str
     node_name: str
@@ -174,7 +174,7 @@ class StateCopy(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Leader(Facts):
+class Leader(Model):
     """The leader after a transfer."""
 
     name: str
@@ -183,7 +183,7 @@ class Leader(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Grant(Facts):
+class Grant(Model):
     """What may be done with some agents of a namespace.
 
     verbs: of read, write, erase, operate and admin. namespace: empty for everything. agents: how
@@ -215,7 +215,7 @@ class Grant(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class AccessToken(Facts):
+class AccessToken(Model):
     """What the cluster knows of a token; ends_at_us: microseconds since 1970, 0: it lasts."""
 
     token_id: str
@@ -230,7 +230,7 @@ class AccessToken(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class User(Facts):
+class User(Model):
     """Somebody who may do what the roles say, since the commit that set it."""
 
     name: str
@@ -242,7 +242,7 @@ class User(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Quota(Facts):
+class Quota(Model):
     """How much each user of a role may ask of a node; 0: as much as others leave.
 
     reads_per_s: all calls that are no commits. bytes_per_s: of transactions, and as many of
@@ -252,7 +252,7 @@ class Quota(Facts):
     commits_per_s: int = 0
     reads_per_s: int = 0
     bytes_per_s: int = 0
-    followers: int = 0
+    watchers: int = 0
 
     def __str__(self) -> str:
         given = {name: getattr(self, name) for name in self.__slots__}
@@ -263,7 +263,7 @@ NO_QUOTA: Final = Quota()
 
 
 @dataclass(frozen=True, slots=True)
-class Role(Facts):
+class Role(Model):
     """A named list of grants; commit_ts 0: it is built in."""
 
     name: str
@@ -275,19 +275,19 @@ class Role(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Access(Facts):
+class Access(Model):
     """Who may do what. Without users nobody is asked."""
 
     users: tuple[User, ...]
     roles: tuple[Role, ...]
     banned: tuple[str, ...] = ()
     """The numbers of certificates that count no more."""
-    banned_earlier: tuple[BanMark, ...] = ()
+    banned_earlier: tuple[RevocationChange, ...] = ()
     """Whose certificates count no more if they began before a moment."""
 
 
 @dataclass(frozen=True, slots=True)
-class AccessCheck(Facts):
+class AccessCheck(Model):
     """Whether a user may do something, and the roles that allow it."""
 
     user: str

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from statehouse.formatting import format_value_summary, one_line
-from statehouse.models.state import Facts, value_to_dict
+from statehouse.models.state import Model, value_to_dict
 from statehouse.values import step_text
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def _kind(old: Any, new: Any) -> ChangeKind:
 
 
 @dataclass(frozen=True, slots=True)
-class KeyChange(Facts):
+class KeyChange(Model):
     """A key that differs between two states; None: it does not exist there."""
 
     key: str
@@ -148,14 +148,14 @@ class KeyChange(Facts):
 
     def to_dict(self) -> dict[str, Any]:
         """key, kind, before, after; of a changed key the fields too."""
-        facts = {"key": self.key, "kind": self.kind} | Facts.to_dict(self)
+        facts = {"key": self.key, "kind": self.kind} | Model.to_dict(self)
         if self.kind == "changed":
             facts["fields"] = [change.to_dict() for change in self.fields]
         return facts
 
 
 @dataclass(frozen=True, slots=True)
-class Diff(Facts):
+class Diff(Model):
     """What differs between an agent's state at a and, at b, its own or another agent's.
 
     a and b are commit_ts; keys are in bytewise order. A Diff is true when something differs.

@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse.models.state import Facts
+from statehouse.models.state import Model
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ LOST: Final = "lost"
 
 
 @dataclass(frozen=True, slots=True)
-class Effect(Facts):
+class Effect(Model):
     """One effect of a run, as it is recorded.
 
     state is ``begun``, ``done`` (with its result), ``failed`` (with its error) or ``lost`` (its

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, get_args
 from statehouse.formatting import format_event_pretty
 from statehouse.models.cluster import NO_QUOTA
 from statehouse.models.state import (
-    Facts,
+    Model,
     Snapshot,
     StateResult,
     as_json,
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Metadata(Facts):
+class Metadata(Model):
     """Who made a transaction, why, and which earlier commits caused it."""
 
     actor: str = ""
@@ -37,7 +37,7 @@ class Metadata(Facts):
 
     def to_dict(self) -> dict[str, Any]:
         """Only what was given."""
-        return {name: fact for name, fact in Facts.to_dict(self).items() if fact}
+        return {name: fact for name, fact in Model.to_dict(self).items() if fact}
 
 
 class MetadataFields(TypedDict, total=False):
@@ -60,7 +60,7 @@ class TransactionFields(MetadataFields, total=False):
 
 
 @dataclass(frozen=True, slots=True)
-class LabelMark(Facts):
+class LabelChange(Model):
     """A label was set, or (commit_ts 0) deleted."""
 
     kind: ClassVar = "label"
@@ -72,7 +72,7 @@ class LabelMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class ForkMark(Facts):
+class ForkChange(Model):
     """The agent began here, as its parent was at a commit_ts."""
 
     kind: ClassVar = "fork"
@@ -84,7 +84,7 @@ class ForkMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class CursorMark(Facts):
+class CursorChange(Model):
     """A subscription's cursor was moved to a position, or deleted."""
 
     kind: ClassVar = "cursor"
@@ -99,7 +99,7 @@ class CursorMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RemovalMark(Facts):
+class RemovalChange(Model):
     """The agent was removed."""
 
     kind: ClassVar = "removal"
@@ -109,7 +109,7 @@ class RemovalMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class ErasureMark(Facts):
+class ErasureChange(Model):
     """Values were erased: of one key or all with a prefix; before: what earlier commits wrote."""
 
     kind: ClassVar = "erasure"
@@ -135,7 +135,7 @@ class ErasureMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseMark(Facts):
+class LeaseChange(Model):
     """Somebody took a lease, or (ttl_us 0) it ended; without a name: a claim of the agent."""
 
     kind: ClassVar = "lease"
@@ -149,7 +149,7 @@ class LeaseMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RuleMark(Facts):
+class RuleChange(Model):
     """A rule of retention was set or deleted; versions and duration_us 0: everything is kept."""
 
     kind: ClassVar = "rule"
@@ -165,7 +165,7 @@ class RuleMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class UserMark(Facts):
+class UserChange(Model):
     """A user was made, changed or removed."""
 
     kind: ClassVar = "user"
@@ -182,7 +182,7 @@ class UserMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RoleMark(Facts):
+class RoleChange(Model):
     """A role was made, changed or removed."""
 
     kind: ClassVar = "role"
@@ -197,7 +197,7 @@ class RoleMark(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class BanMark(Facts):
+class RevocationChange(Model):
     """A certificate was banned, or (deleted) counts again.
 
     With an owner, as user/NAME or node/NAME: all of theirs that are valid from before a second
@@ -219,21 +219,23 @@ class BanMark(Facts):
         return f"{what} {'counts again' if self.deleted else 'banned'}"
 
 
-Mark = (
-    LabelMark
-    | ForkMark
-    | CursorMark
-    | RemovalMark
-    | ErasureMark
-    | LeaseMark
-    | RuleMark
-    | UserMark
-    | RoleMark
-    | BanMark
+SystemChange = (
+    LabelChange
+    | ForkChange
+    | CursorChange
+    | RemovalChange
+    | ErasureChange
+    | LeaseChange
+    | RuleChange
+    | UserChange
+    | RoleChange
+    | RevocationChange
 )
 """Recorded in the same history as keys."""
 
-MARKS: Final[dict[str, type[Mark]]] = {one.kind: one for one in get_args(Mark)}
+CHANGE_TYPES: Final[dict[str, type[SystemChange]]] = {
+    one.kind: one for one in get_args(SystemChange)
+}
 
 ACTIONS: Final = {1: "append", 2: "add", 3: "create", 5: "expire"}
 """What transactions ask for besides plain writes and deletes, by its number in events."""
@@ -254,7 +256,7 @@ class Operation:
     deleted: bool = False
     namespace: str = "default"
     agent_id: str = ""
-    mark: Mark | None = None
+    mark: SystemChange | None = None
     before: StateResult | None = None
     """What the key held, in a replay ``with_before``."""
     erased: bool = False
@@ -386,11 +388,11 @@ def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
     return Snapshot(namespace, agent_id, commit_ts, dict(sorted(records.items())))
 
 
-def _records_after(mark: Mark, records: dict[str, StateResult]) -> dict[str, StateResult]:
+def _records_after(mark: SystemChange, records: dict[str, StateResult]) -> dict[str, StateResult]:
     """Returns the records that a mark leaves in place."""
-    if isinstance(mark, RemovalMark):
+    if isinstance(mark, RemovalChange):
         return {}
-    if not isinstance(mark, ErasureMark):
+    if not isinstance(mark, ErasureChange):
         return records
     return {
         key: record for key, record in records.items() if not mark.covers(key, record.commit_ts)

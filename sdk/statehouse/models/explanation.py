@@ -12,7 +12,7 @@ from statehouse.formatting import (
     format_value_summary,
     one_line,
 )
-from statehouse.models.state import Facts
+from statehouse.models.state import Model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Read(Facts):
+class Read(Model):
     """A key that a transaction had read, and the commit that made the version it read.
 
     version and commit_ts are 0 if the key did not exist; commit_ts alone, if it was trimmed.
@@ -36,7 +36,7 @@ class Read(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class ReadRange(Facts):
+class ReadRange(Model):
     """A list or scan that a transaction had read, as of a commit_ts.
 
     It held the keys with the prefix behind `after`, up to `last`; "" stands for either end.
@@ -62,7 +62,7 @@ class ReadRange(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class ExplainedCommit(Facts):
+class ExplainedCommit(Model):
     """One commit that led to a value; distance counts the steps from the commit that set it.
 
     Operations on the explained key have their value, and so have those that led to it; a long one
@@ -84,7 +84,7 @@ class ExplainedCommit(Facts):
     def to_dict(self) -> dict[str, Any]:
         """All fields by name."""
         operations = [operation.to_dict(scope=True) for operation in self.operations]
-        return Facts.to_dict(self) | {"operations": operations}
+        return Model.to_dict(self) | {"operations": operations}
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from statehouse.models.state import Facts
+from statehouse.models.state import Model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class KeyVersion(Facts):
+class KeyVersion(Model):
     """One version of a key, and the commit that made it; a tombstone has exists False.
 
     agent_id names the agent that was written to: for a fork's early versions, an ancestor.
@@ -38,7 +38,7 @@ class KeyVersion(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class FieldBlame(Facts):
+class FieldBlame(Model):
     """The commit that gave a top-level field of an object the value it has."""
 
     field: str
@@ -51,7 +51,7 @@ class FieldBlame(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class KeyBlame(Facts):
+class KeyBlame(Model):
     """A live key, its last version, and the commit that set each field of an object."""
 
     key: str
@@ -60,10 +60,10 @@ class KeyBlame(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Head(Facts):
+class Head(Model):
     """Where history stood: its last commit, and the hash that chains all up to there.
 
-    Keep one, and `prove_extension` shows later that everything before it still is as it was.
+    Keep one, and `verify_consistency` shows later that everything before it still is as it was.
     """
 
     commit_ts: int
@@ -74,7 +74,7 @@ class Head(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Label(Facts):
+class Label(Model):
     """A name for a point of an agent, and the commit that set it."""
 
     name: str
@@ -86,7 +86,7 @@ class Label(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class ForkPoint(Facts):
+class ForkPoint(Model):
     """Where a fork comes from: its parent's state at a commit_ts."""
 
     agent_id: str
@@ -97,7 +97,7 @@ class ForkPoint(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Lineage(Facts):
+class Lineage(Model):
     """Where an agent comes from, its own fork first, and which forks were made of it."""
 
     agent_id: str
@@ -117,7 +117,7 @@ class Lineage(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Cursor(Facts):
+class Cursor(Model):
     """How far a named reader has come, and what it follows."""
 
     name: str
@@ -131,7 +131,7 @@ class Cursor(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Verification(Facts):
+class Verification(Model):
     """The progress of a node that checks its own history.
 
     The last one has `finished` set. If `ok` is False, bad_commit_ts is the first event that does
@@ -155,14 +155,14 @@ class Verification(Facts):
 
     def to_dict(self) -> dict[str, Any]:
         """All fields by name, and ok."""
-        return Facts.to_dict(self) | {"ok": self.ok}
+        return Model.to_dict(self) | {"ok": self.ok}
 
 
 # -- Activity
 
 
 @dataclass(frozen=True, slots=True)
-class RecentAgent(Facts):
+class RecentAgent(Model):
     """An agent with its last event, or a folder: what several agents begin with."""
 
     agent_id: str
@@ -179,7 +179,7 @@ class RecentAgent(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RecentAgents(Facts):
+class RecentAgents(Model):
     """Agents and folders, the latest first; give ``next`` as ``before`` for more, None: no more."""
 
     agents: tuple[RecentAgent, ...]
@@ -187,7 +187,7 @@ class RecentAgents(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RecentRun(Facts):
+class RecentRun(Model):
     """A run with its first and its last event, without their operations."""
 
     run_id: str
@@ -198,7 +198,7 @@ class RecentRun(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RecentRuns(Facts):
+class RecentRuns(Model):
     """Runs, the latest first; give ``next`` as ``before`` for more, None: there are no more."""
 
     runs: tuple[RecentRun, ...]
@@ -206,7 +206,7 @@ class RecentRuns(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class Activity(Facts):
+class Activity(Model):
     """How many events an agent had in each of equal stretches of time."""
 
     counts: tuple[int, ...]
@@ -223,26 +223,26 @@ class Activity(Facts):
 
 
 @dataclass(frozen=True, slots=True)
-class RetentionRule(Facts):
+class RetentionRule(Model):
     """What is kept of keys that begin with `keys`, of agents that begin with `agents`.
 
-    The last `versions` of each key, and those replaced no longer ago than `keep_for` seconds; if
+    The last `versions` of each key, and those replaced no longer ago than `max_age` seconds; if
     both are 0, all.
     """
 
     agents: str = ""
     keys: str = ""
     versions: int = 0
-    keep_for: float = 0.0
+    max_age: float = 0.0
 
     def __str__(self) -> str:
         parts = [f"the last {self.versions} of each key"] if self.versions else []
-        parts += [f"all of the last {self.keep_for / 3600:g} h"] if self.keep_for else []
+        parts += [f"all of the last {self.max_age / 3600:g} h"] if self.max_age else []
         return " and ".join(parts) or "everything"
 
 
 @dataclass(frozen=True, slots=True)
-class RetentionPreview(Facts):
+class RetentionPreview(Model):
     """What a rule would remove, and what is saved from it."""
 
     versions: int

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse.errors import LeaseLostError, StaleOwnerError, StatehouseError
-from statehouse.models.state import Facts
+from statehouse.models.state import Model
 
 if TYPE_CHECKING:
     from datetime import datetime
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseHolder(Facts):
+class LeaseHolder(Model):
     """Who holds a lease, or (name "") has claimed the agent, since which commit."""
 
     agent_id: str

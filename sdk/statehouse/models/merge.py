@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
 
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
-from statehouse.models.state import Facts, value_to_dict
+from statehouse.models.state import Model, value_to_dict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,7 +31,7 @@ Choose = Choice | Mapping[str, Choice]
 
 
 @dataclass(frozen=True, slots=True)
-class MergedKey(Facts):
+class MergedKey(Model):
     """A key that the merge writes, or deletes if the value is ABSENT.
 
     how: ``source`` if only the source changed it; for a conflict ``chosen source``, ``union`` or
@@ -172,7 +172,7 @@ def _decide(side: MergeConflict, choice: Choice) -> MergedKey | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Merge(Facts):
+class Merge(Model):
     """What a merge of source into target wrote, or would write.
 
     base_agent_id at base_ts is the last state that both had in common; source_ts and target_ts are
@@ -193,7 +193,7 @@ class Merge(Facts):
     def to_dict(self) -> dict[str, Any]:
         """All fields by name; a value that is not there is left out."""
         conflicts = [conflict_to_dict(conflict) for conflict in self.conflicts]
-        return Facts.to_dict(self) | {"conflicts": conflicts}
+        return Model.to_dict(self) | {"conflicts": conflicts}
 
 
 def conflict_to_dict(conflict: MergeConflict) -> dict[str, Any]:

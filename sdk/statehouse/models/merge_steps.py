@@ -10,7 +10,7 @@ from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.ancestry import KeyRange, Part, label_name
 from statehouse.models.diff import ABSENT
-from statehouse.models.events import LabelMark
+from statehouse.models.events import LabelChange
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -29,7 +29,7 @@ class MergeStep(NamedTuple):
     """One commit of a merge."""
 
     written: tuple[MergedKey, ...]
-    labels: tuple[LabelMark, ...]
+    labels: tuple[LabelChange, ...]
     """Set, or (commit_ts 0) deleted."""
 
 
@@ -68,8 +68,8 @@ def merge_steps(
         else:
             after = parts
             gone = [name for name in (*replaced, *before) if name not in after]
-        labels = [LabelMark(name, part.state.commit_ts) for name, part in after.items()]
-        labels += [LabelMark(name, 0) for name in gone]
+        labels = [LabelChange(name, part.state.commit_ts) for name, part in after.items()]
+        labels += [LabelChange(name, 0) for name in gone]
         steps.append(MergeStep(chunk, tuple(labels)))
         before = after
     return steps

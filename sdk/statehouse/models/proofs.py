@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse.models.events import ACTIONS, ErasureMark
-from statehouse.models.state import Facts, bytes_of, us_of_datetime
+from statehouse.models.events import ACTIONS, ErasureChange
+from statehouse.models.state import Model, bytes_of, us_of_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -138,7 +138,7 @@ class Chain:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked(Facts):
+class VerificationResult(Model):
     """What a check of kept events came to; bad_commit_ts: the first that does not agree."""
 
     events: int
@@ -155,7 +155,7 @@ class Checked(Facts):
         return self.bad_commit_ts is None
 
 
-def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Checked:
+def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> VerificationResult:
     """Checks events that were replayed with_proof, in commit order, wherever they were kept.
 
     whole: they must be all events there are, as ``replay(everything=True)`` gives them, without a
@@ -169,7 +169,7 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Check
         fault = _order_fault(event, through, chain_hash, first=count == 0, whole=whole)
         fault = fault or check_event(event, whole=whole)
         if fault:
-            return Checked(count, through, chain_hash, event.commit_ts, fault, trimmed)
+            return VerificationResult(count, through, chain_hash, event.commit_ts, fault, trimmed)
         trimmed += event.commit_ts - through - 1 if whole and count else 0
         count, through, chain_hash = count + 1, event.commit_ts, event.hash
         missing = [one for one in missing if not _erases(event, *one)]
@@ -180,8 +180,8 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Check
             f"the value of key {operation.key!r} is missing, and no later event of agent "
             f"{operation.agent_id!r} erases it"
         )
-        return Checked(count, through, chain_hash, commit_ts, fault, trimmed)
-    return Checked(count, through, chain_hash, trimmed=trimmed)
+        return VerificationResult(count, through, chain_hash, commit_ts, fault, trimmed)
+    return VerificationResult(count, through, chain_hash, trimmed=trimmed)
 
 
 def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
@@ -189,7 +189,7 @@ def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
     for operation in event.operations:
         mark = operation.mark
         if (
-            isinstance(mark, ErasureMark)
+            isinstance(mark, ErasureChange)
             and operation.namespace == erased.namespace
             # In the replay of one agent, the erasure of a fork also covers what it inherited.
             and (operation.agent_id == erased.agent_id or event.agent_id)
@@ -233,7 +233,7 @@ def leaves_out(event: ReplayEvent) -> bool:
     except BodyError:
         return False
     marks = [operation.mark for operation in event.operations]
-    if len(marks) == 1 and isinstance(marks[0], ErasureMark) and marks[0].through:
+    if len(marks) == 1 and isinstance(marks[0], ErasureChange) and marks[0].through:
         return False  # A fork is not told that its ancestor was removed in the same commit.
     told = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
     did = Counter(operation[:2] for operation in body.operations)
@@ -340,7 +340,9 @@ def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
         case "role":
             agent_id, key = _ACCESS, f"role/{mark.name}"
             parts = [[list(one.verbs), one.namespace, one.agents, one.exact] for one in mark.grants]
-            if quota := {name: bound for name, bound in mark.quota.to_dict().items() if bound}:
+            bounds = mark.quota.to_dict()
+            bounds["followers"] = bounds.pop("watchers")  # the name that is hashed
+            if quota := {name: bound for name, bound in bounds.items() if bound}:
                 parts = {"grants": parts, "quota": quota}
         case _:
             agent_id, key = _ACCESS, f"ban/{mark.owner or mark.serial}"

@@ -59,7 +59,7 @@ def value_to_dict(value: StateValue) -> dict[str, Any]:
     return {"value": value}
 
 
-class Facts:
+class Model:
     """The base of results that have only fields."""
 
     __slots__: tuple[str, ...] = ()
@@ -160,7 +160,7 @@ class Scan:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot(Facts):
+class Snapshot(Model):
     """All live keys of one agent at one commit_ts, in bytewise order of the keys."""
 
     namespace: str

@@ -337,7 +337,7 @@ def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) 
     def take(tx: Transaction) -> None:
         if claim is not None:
             tx.require(claim)
-        about: Any = tx.get(agent_id, stem).value
+        about: Any = tx.get(agent_id, stem)
         if about and about["state"] != DONE:
             tx.write(agent_id, stem, about | {"recorder": token_hex(4)})
         else:

@@ -117,7 +117,7 @@ class Node:
                 Statehouse(self.client_address, timeout=PROBE_TIMEOUT_S, credentials="") as client,
                 contextlib.suppress(StatehouseError),
             ):
-                status = client.cluster_status(self.client_address)
+                status = client.cluster.status(self.client_address)
         return NodeReport(self, pid, status)
 
     def last_log_lines(self) -> str:

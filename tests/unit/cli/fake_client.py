@@ -82,13 +82,13 @@ class FakeCluster:
 class FakeClient(FakeHistory):
     """The part of `Statehouse` that the CLI uses."""
 
-    cluster: FakeCluster
+    backend: FakeCluster
     url: str
     namespace: str
 
     def __enter__(self) -> FakeClient:
-        if self.cluster.failure:
-            raise self.cluster.failure
+        if self.backend.failure:
+            raise self.backend.failure
         return self
 
     def __exit__(self, *_: object) -> None: ...
@@ -121,7 +121,7 @@ class FakeClient(FakeHistory):
             return replace(found, value=Preview(str(found.value)[:preview_bytes], 1000))
         if version is None:
             return self.records(agent_id, at).get(key, nothing)
-        for point in range(len(self.cluster.events) + 1):
+        for point in range(len(self.backend.events) + 1):
             then = self.records(agent_id, point).get(key)
             if then and then.version == version:
                 return then
@@ -150,19 +150,19 @@ class FakeClient(FakeHistory):
         return (keys[::-1] if reverse else keys)[:limit]
 
     def revert(self, agent_id: str, commit_ts: int, **metadata: Any) -> int:
-        if self.cluster.failure is not None:
-            raise self.cluster.failure
+        if self.backend.failure is not None:
+            raise self.backend.failure
         return commit_ts + 1
 
-    def restore(self, agent_id: str, at: Any, *, prefix: str = "", **metadata: Any) -> int | None:
-        return None if at == len(self.cluster.events) else len(self.cluster.events) + 1
+    def rollback(self, agent_id: str, at: Any, *, prefix: str = "", **metadata: Any) -> int | None:
+        return None if at == len(self.backend.events) else len(self.backend.events) + 1
 
     def list_agents(self, *, live: bool = False) -> list[str]:
-        operations = [op for event in self.cluster.events for op in event.operations]
+        operations = [op for event in self.backend.events for op in event.operations]
         return sorted({op.agent_id for op in operations if op.namespace == self.namespace})
 
     def list_namespaces(self) -> list[str]:
-        return sorted({op.namespace for event in self.cluster.events for op in event.operations})
+        return sorted({op.namespace for event in self.backend.events for op in event.operations})
 
     def begin_transaction(self, **metadata: Any) -> FakeTransaction:
         return FakeTransaction(self, Metadata(**metadata))
@@ -179,89 +179,100 @@ class FakeClient(FakeHistory):
         run_id: str = "",
         **details: Any,
     ) -> Any:
-        self.cluster.asked_for = details
+        self.backend.asked_for = details
         bounds = dict(self.lines(agent_id))
         start, end = self.bound(start_ts or 0, agent_id), self.bound(end_ts, agent_id)
         events = [
             event
-            for event in self.cluster.events[max(start, 1) - 1 : end]
+            for event in self.backend.events[max(start, 1) - 1 : end]
             if event.commit_ts <= bounds.get(event.operations[0].agent_id, 0)
             and run_id in ("", event.metadata.run_id)
         ]
         yield from events[-last:] if last else events[:limit]
 
-    def cluster_status(self, address: str | None = None) -> NodeStatus:
-        if address in self.cluster.silent:
+    def status(self, address: str | None = None) -> NodeStatus:
+        if address in self.backend.silent:
             raise StatehouseError("does not answer")
-        me = next((m for m in self.cluster.members if m.client_address == address), member(1))
-        is_stranger = not {me.name, address}.isdisjoint(self.cluster.strangers)
+        me = next((m for m in self.backend.members if m.client_address == address), member(1))
+        is_stranger = not {me.name, address}.isdisjoint(self.backend.strangers)
         if is_stranger and self.url != address:
             raise HistoryReplacedError("belongs to another cluster")
-        self.cluster.asked_for_status.append(address)
+        self.backend.asked_for_status.append(address)
         status = NodeStatus(
             address=me.client_address,
             name=me.name,
-            node_uuid=me.node_uuid if me.name not in self.cluster.new_disks else "another",
+            node_uuid=me.node_uuid if me.name not in self.backend.new_disks else "another",
             cluster_id="c-2" if is_stranger else "c-1",
-            role="leader" if me.name == self.cluster.leader_name else "follower",
-            lifecycle="serving" if me.name not in self.cluster.new_disks else "joining",
+            role="leader" if me.name == self.backend.leader_name else "follower",
+            lifecycle="serving" if me.name not in self.backend.new_disks else "joining",
             term=3,
-            leader_name=self.cluster.leader_name if me.name not in self.cluster.new_disks else "",
+            leader_name=self.backend.leader_name if me.name not in self.backend.new_disks else "",
             leader_address="127.0.0.1:50051",
-            members=tuple(self.cluster.members),
+            members=tuple(self.backend.members),
             log_first_index=1,
             log_last_index=9,
             commit_index=9,
             applied_index=9,
-            commit_ts=self.cluster.past.lagging.get(address or "", len(self.cluster.events)),
+            commit_ts=self.backend.past.lagging.get(address or "", len(self.backend.events)),
             committed_at=None,
             chain_head=bytes(32),
             version="9.8.7",
             git_sha="abc1234",
             level=2,
-            expiry_fault=self.cluster.expiry_fault if me.name == self.cluster.leader_name else "",
+            expiry_fault=self.backend.expiry_fault if me.name == self.backend.leader_name else "",
         )
-        return replace(status, **self.cluster.statuses.get(me.name, {}))
+        return replace(status, **self.backend.statuses.get(me.name, {}))
 
-    def leases(self, agent_id: str | None = None) -> list[LeaseHolder]:
-        return [held for held in self.cluster.leases if agent_id in (None, held.agent_id)]
+    def list_leases(self, agent_id: str | None = None) -> list[LeaseHolder]:
+        return [held for held in self.backend.leases if agent_id in (None, held.agent_id)]
 
-    def end_lease(self, agent_id: str, name: str = "", **_: Any) -> int:
-        there = [held for held in self.leases(agent_id) if held.name == name]
+    def revoke_lease(self, agent_id: str, name: str = "", **_: Any) -> int:
+        there = [held for held in self.list_leases(agent_id) if held.name == name]
         if not there:
             raise LeaseLostError(f"nobody holds {name!r}")
-        self.cluster.leases.remove(there[0])
+        self.backend.leases.remove(there[0])
         return 9
 
-    def access(self) -> Access:
-        return Access(tuple(self.cluster.users), (), tuple(self.cluster.banned))
+    def describe(self) -> Access:
+        return Access(tuple(self.backend.users), (), tuple(self.backend.banned))
 
-    def ban(self, serial: str, *, lift: bool = False, **metadata: Any) -> int:
-        self.cluster.banned.append(serial)
+    @property
+    def auth(self) -> FakeClient:
+        return self
+
+    @property
+    def cluster(self) -> FakeClient:
+        return self
+
+    def unrevoke_certificate(self, serial: str, **metadata: Any) -> int:
+        return self.revoke_certificate(serial)
+
+    def revoke_certificate(self, serial: str, **metadata: Any) -> int:
+        self.backend.banned.append(serial)
         return 1
 
-    def ban_earlier(self, owner: str, began_before: datetime, *, lift: bool, **_: Any) -> int:
-        self.cluster.banned.append((owner, began_before, lift))
+    def revoke_certificates_before(self, owner: str, began_before: datetime, **_: Any) -> int:
+        self.backend.banned.append((owner, began_before, False))
         return 1
 
     def set_role(self, name: str, grants: Any, quota: Any, **metadata: Any) -> int:
-        self.cluster.roles.append((name, grants, quota))
+        self.backend.roles.append((name, grants, quota))
         return 1
 
     def add_member(self, peer_address: str) -> Any:
         new = member(4, peer_address=peer_address)
         yield AddProgress("snapshot", 0, 0, 0, None)
         yield AddProgress("preparing", 0, 0, 0, None)
-        if self.cluster.interruptions:
-            raise self.cluster.interruptions.pop(0)
+        if self.backend.interruptions:
+            raise self.backend.interruptions.pop(0)
         yield AddProgress("snapshot", 50, 200, 0, None)
         yield AddProgress("snapshot", 200, 200, 0, None)
         yield AddProgress("catching_up", 200, 200, 7, None)
         yield AddProgress("voting", 200, 200, 0, new)
 
     def remove_member(self, name: str) -> list[Member]:
-        self.cluster.members = [m for m in self.cluster.members if m.name != name]
-        return self.cluster.members
+        self.backend.members = [m for m in self.backend.members if m.name != name]
+        return self.backend.members
 
     def transfer_leadership(self, name: str | None = None) -> Leader:
         return Leader(name or "n2", "127.0.0.1:50052", 4)
@@ -278,7 +289,7 @@ class FakeTransaction:
     commit_ts: int | None = None
     versions: tuple[int, ...] = ()
 
-    def get(self, agent_id: str, key: str) -> StateResult:
+    def get_state(self, agent_id: str, key: str) -> StateResult:
         return self.client.get_state(agent_id, key)
 
     def write(
@@ -302,7 +313,7 @@ class FakeTransaction:
         self.operations.clear()
 
     def commit(self) -> int:
-        cluster = self.client.cluster
+        cluster = self.client.backend
         for agent_id, key, version, absent in self.expected:
             there = self.client.get_state(agent_id, key)
             if (absent and there.exists) or (version is not None and version != there.version):
@@ -329,6 +340,6 @@ class FakeTransaction:
         self.expected.append((agent_id, key, version, absent))
 
     def _add(self, agent_id: str, key: str, value: Any, *, deleted: bool) -> None:
-        version = self.get(agent_id, key).version + 1
+        version = self.get_state(agent_id, key).version + 1
         place = (self.client.namespace, agent_id)
         self.operations.append(Operation(key, value, version, deleted, *place))

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from statehouse.errors import (
     AgentExistsError,
-    FuturePointError,
     LabelNotFoundError,
+    PointOutOfRangeError,
     StatehouseError,
 )
 from statehouse.models.diff import Diff, KeyChange, same
-from statehouse.models.events import LabelMark, Metadata, Operation, ReplayEvent
+from statehouse.models.events import LabelChange, Metadata, Operation, ReplayEvent
 from statehouse.models.explanation import ExplainedCommit, Explanation, Read
 from statehouse.models.history import (
     Cursor,
@@ -59,15 +59,15 @@ class FakePast:
 
 
 class FakeHistory:
-    """What `FakeClient` inherits; it has `cluster`, `namespace` and the reads of state."""
+    """What `FakeClient` inherits; it has `backend`, `namespace` and the reads of state."""
 
-    cluster: Any
+    backend: Any
     namespace: str
 
     # -- Points
 
     def point(self, at: Any, agent_id: str = "") -> int:
-        events = self.cluster.events
+        events = self.backend.events
         if at is None:
             return len(events)
         if isinstance(at, datetime):
@@ -75,12 +75,14 @@ class FakeHistory:
                 event.committed_at is not None and event.committed_at <= at for event in events
             )
         if isinstance(at, str):
-            label = self.cluster.past.labels.get((agent_id, at))
+            label = self.backend.past.labels.get((agent_id, at))
             if label is None:
                 raise LabelNotFoundError(f"agent {agent_id!r} has no label {at!r}")
             return label.commit_ts
         if at > len(events):
-            raise FuturePointError(f"commit_ts {at} is not reached yet: the last is {len(events)}")
+            raise PointOutOfRangeError(
+                f"commit_ts {at} is not reached yet: the last is {len(events)}"
+            )
         return int(at)
 
     def bound(self, at: Any, agent_id: str) -> int:
@@ -89,7 +91,7 @@ class FakeHistory:
 
     def lines(self, agent_id: str) -> Iterator[tuple[str, int]]:
         """The agent and its ancestors, each with the last commit_ts of it that counts."""
-        yield agent_id, len(self.cluster.events)
+        yield agent_id, len(self.backend.events)
         for fork in self.lineage(agent_id).ancestry:
             yield fork.parent_id, fork.commit_ts
 
@@ -98,7 +100,7 @@ class FakeHistory:
     ) -> Iterator[tuple[ReplayEvent, Operation]]:
         """The operations on keys of the agent up to a point, in commit order."""
         bounds = dict(self.lines(agent_id))
-        for event in self.cluster.events[: self.point(at, agent_id)]:
+        for event in self.backend.events[: self.point(at, agent_id)]:
             for op in event.operations:
                 known = op.namespace == self.namespace and op.mark is None
                 if known and event.commit_ts <= bounds.get(op.agent_id, 0):
@@ -111,13 +113,13 @@ class FakeHistory:
         agent_id: str,
         key: str,
         *,
-        newest_first: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[KeyVersion]:
         versions = [
             _version(event, op) for event, op in self.operations_of(agent_id) if op.key == key
         ]
-        yield from (versions[::-1] if newest_first else versions)[:limit]
+        yield from (versions[::-1] if reverse else versions)[:limit]
 
     def blame(
         self, agent_id: str, at: Any = None, *, prefix: str = "", fields: bool = True
@@ -158,8 +160,8 @@ class FakeHistory:
         return Explanation(*scope, root, nearest, len(nearest) < len(commits), self.point(None))
 
     def _explained(self, commit_ts: int, distance: int) -> ExplainedCommit:
-        event = self.cluster.events[commit_ts - 1]
-        reads = self.cluster.past.reads.get(commit_ts, ())
+        event = self.backend.events[commit_ts - 1]
+        reads = self.backend.past.reads.get(commit_ts, ())
         place = (event.commit_ts, event.committed_at, event.txn_id, event.metadata)
         return ExplainedCommit(*place, tuple(event.operations), reads, distance)
 
@@ -184,31 +186,31 @@ class FakeHistory:
 
     def label(self, agent_id: str, name: str, at: Any = None, **_: Any) -> int:
         point = self.point(at, agent_id)
-        commit_ts = self.record(LabelMark(name, point), agent_id)
-        moment = self.cluster.events[-1].committed_at
-        self.cluster.past.labels[agent_id, name] = Label(name, point, 1, commit_ts, moment)
+        commit_ts = self.record(LabelChange(name, point), agent_id)
+        moment = self.backend.events[-1].committed_at
+        self.backend.past.labels[agent_id, name] = Label(name, point, 1, commit_ts, moment)
         return point
 
-    def labels(self, agent_id: str) -> list[Label]:
-        labels = self.cluster.past.labels.items()
+    def list_labels(self, agent_id: str) -> list[Label]:
+        labels = self.backend.past.labels.items()
         return [label for (owner, _), label in sorted(labels) if owner == agent_id]
 
     def delete_label(self, agent_id: str, name: str, **_: Any) -> int:
         self.point(name, agent_id)
-        del self.cluster.past.labels[agent_id, name]
-        return self.record(LabelMark(name, 0), agent_id)
+        del self.backend.past.labels[agent_id, name]
+        return self.record(LabelChange(name, 0), agent_id)
 
     def fork(self, agent_id: str, new_agent_id: str, at: Any = None, **_: Any) -> ForkPoint:
         if new_agent_id in self.list_agents():
             raise AgentExistsError(f"agent {new_agent_id!r} was written to: take another name")
         point = self.point(at, agent_id)
-        made = ForkPoint(new_agent_id, agent_id, point, len(self.cluster.events) + 1)
+        made = ForkPoint(new_agent_id, agent_id, point, len(self.backend.events) + 1)
         self.record(made, new_agent_id)
-        self.cluster.past.forks.append(made)
+        self.backend.past.forks.append(made)
         return made
 
     def lineage(self, agent_id: str) -> Lineage:
-        forks = self.cluster.past.forks
+        forks = self.backend.past.forks
         ancestry: list[ForkPoint] = []
         here = agent_id
         while fork := next((fork for fork in forks if fork.agent_id == here), None):
@@ -219,7 +221,7 @@ class FakeHistory:
 
     def record(self, mark: Any, agent_id: str) -> int:
         """A commit of a mark and nothing else."""
-        events = self.cluster.events
+        events = self.backend.events
         operation = Operation("", None, 1, False, self.namespace, agent_id, mark)
         commit_ts = len(events) + 1
         moment = FIRST_COMMIT_AT + timedelta(minutes=len(events))
@@ -233,8 +235,8 @@ class FakeHistory:
         self, agent_id: str = "", *, prefix: str = "", after: int | None = None
     ) -> Iterator[ReplayEvent]:
         """Ends where a real one would wait."""
-        start = len(self.cluster.events) if after is None else after
-        for event in self.cluster.events[start:]:
+        start = len(self.backend.events) if after is None else after
+        for event in self.backend.events[start:]:
             scoped = [op for op in event.operations if agent_id in ("", op.agent_id)]
             if any(op.key.startswith(prefix) for op in scoped):
                 yield event
@@ -242,34 +244,34 @@ class FakeHistory:
     def subscribe(
         self, name: str, agent_id: str = "", *, prefix: str = "", start: int | None = None
     ) -> FakeSubscription:
-        position = len(self.cluster.events) if start is None else start
+        position = len(self.backend.events) if start is None else start
         made = Cursor(name, position, agent_id, prefix, 1, 0)
-        return FakeSubscription(self, self.cluster.past.cursors.setdefault(name, made))
+        return FakeSubscription(self, self.backend.past.cursors.setdefault(name, made))
 
-    def cursors(self) -> list[Cursor]:
-        return [cursor for _, cursor in sorted(self.cluster.past.cursors.items())]
+    def list_cursors(self) -> list[Cursor]:
+        return [cursor for _, cursor in sorted(self.backend.past.cursors.items())]
 
     def delete_cursor(self, name: str, **_: Any) -> None:
-        del self.cluster.past.cursors[name]
+        del self.backend.past.cursors[name]
 
     # -- Whether it is so
 
     def verify(self, agent_id: str = "", *, address: str) -> Iterator[Verification]:
-        if address in self.cluster.silent:
+        if address in self.backend.silent:
             raise StatehouseError("does not answer")
-        end = self.cluster.past.lagging.get(address, len(self.cluster.events))
-        bad = self.cluster.past.faults.get(address)
+        end = self.backend.past.lagging.get(address, len(self.backend.events))
+        bad = self.backend.past.faults.get(address)
         through = bad[0] - 1 if bad else end
         place = (address, through, through, self.head(through, address=address).chain_hash)
         yield Verification(*place)
-        trimmed = self.cluster.past.trimmed.get(address, 0)
+        trimmed = self.backend.past.trimmed.get(address, 0)
         yield Verification(*place, *(bad or (None, "")), finished=True, trimmed=trimmed)
 
     def head(
         self, at: Any = None, *, agent_id: str | None = None, address: str | None = None
     ) -> Head:
         point = self.point(at, agent_id or "")
-        stray = self.cluster.past.strays.get(address or "", point + 1) <= point
+        stray = self.backend.past.strays.get(address or "", point + 1) <= point
         return Head(point, sha256(f"{point} {stray}".encode()).digest(), FIRST_COMMIT_AT)
 
 
@@ -297,7 +299,7 @@ class FakeSubscription:
     def ack(self, event: ReplayEvent) -> int:
         was = self._cursor
         moved = Cursor(was.name, event.commit_ts, was.agent_id, was.prefix, was.version + 1, 0)
-        self._client.cluster.past.cursors[was.name] = self._cursor = moved
+        self._client.backend.past.cursors[was.name] = self._cursor = moved
         return event.commit_ts
 
 

@@ -79,8 +79,8 @@ def test_copies_without_a_file_are_banned_by_the_certificate_that_followed_them(
 
 
 def test_a_role_may_have_a_quota(ctl, fake):
-    made = ctl("access", "role", "slow", "--quota", "commits_per_s=10, followers=2")
-    assert made.out == "role slow may use at most commits_per_s = 10, followers = 2\n"
-    assert fake.roles == [("slow", [], Quota(commits_per_s=10, followers=2))]
-    for wrong in ("commits=1", "commits_per_s", "commits_per_s=-1", "followers=1,followers=2"):
+    made = ctl("access", "role", "slow", "--quota", "commits_per_s=10, watchers=2")
+    assert made.out == "role slow may use at most commits_per_s = 10, watchers = 2\n"
+    assert fake.roles == [("slow", [], Quota(commits_per_s=10, watchers=2))]
+    for wrong in ("commits=1", "commits_per_s", "commits_per_s=-1", "watchers=1,watchers=2"):
         assert "is no quota" in ctl("access", "role", "slow", "--quota", wrong).err

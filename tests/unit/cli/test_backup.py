@@ -43,7 +43,7 @@ def nodes(fake, monkeypatch):
     made = Nodes({member.client_address: [b"one table", b"another"] for member in fake.members})
 
     class Client(FakeClient):
-        def copy_state(self, address, known=()):
+        def stream_backup(self, address, known=()):
             made.asked.append((address, len(known)))
             tables = made.tables[address]
             files = [StateFile(f"{n}.sst", len(t), fingerprint(t)) for n, t in enumerate(tables)]

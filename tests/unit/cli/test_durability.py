@@ -34,8 +34,8 @@ def synced(monkeypatch):
 )
 def test_file_is_synced_before_its_directory(ctl, synced, tmp_path, monkeypatch, command, written):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(FakeClient, "credentials_with", lambda _, token: token, raising=False)
-    monkeypatch.setattr(FakeClient, "new_token", lambda *_, **__: "sh_id_secret", raising=False)
+    monkeypatch.setattr(FakeClient, "export_credentials", lambda _, token: token, raising=False)
+    monkeypatch.setattr(FakeClient, "create_token", lambda *_, **__: "sh_id_secret", raising=False)
     ctl("put", "a", "k", "1")
     ctl("secure", "init", "n1=10.0.0.1")
     assert ctl(*command.split()).code == 0

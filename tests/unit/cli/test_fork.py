@@ -60,8 +60,8 @@ class Merging:
         self.conflicts = ()
         self.commit_ts = 7
 
-    def __call__(self, source, target, *, choose, dry_run, **metadata):
-        self.arguments = (source, target, choose, metadata)
+    def __call__(self, source, target, *, strategy, dry_run, **metadata):
+        self.arguments = (source, target, strategy, metadata)
         if self.conflicts and not dry_run:
             raise MergeConflictError("nothing was merged", self.conflicts)
         commit_ts = None if dry_run else self.commit_ts

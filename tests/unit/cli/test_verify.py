@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 from statehouse.cli import history_file
 from statehouse.models.events import (
-    ForkMark,
-    LabelMark,
+    ForkChange,
+    LabelChange,
     Metadata,
     Operation,
     Proof,
@@ -124,8 +124,8 @@ EVENTS = [
     ),
     _event(
         5,
-        Operation("", None, 1, agent_id="a", mark=LabelMark("here", 3)),
-        Operation("", None, 1, agent_id="a", mark=ForkMark("parent", 2)),
+        Operation("", None, 1, agent_id="a", mark=LabelChange("here", 3)),
+        Operation("", None, 1, agent_id="a", mark=ForkChange("parent", 2)),
         stored=(None, None),
     ),
 ]

@@ -31,7 +31,7 @@ def test_every_method_that_can_verify_does(kind):
     assert {"get_state", "read", "scan_prefix", "begin_transaction"} < able
     for name in able:
         assert getattr(client, name)("a") == (name, ("a",), {"verified": True})
-    assert client.list_agents("a") == ("list_agents", ("a",), {})
+    assert client.list_agents(namespace="a") == ("list_agents", ("a",), {})
 
 
 def test_a_head_is_kept_for_the_next_program_and_never_goes_back(tmp_path):
@@ -51,7 +51,7 @@ def test_transactions_of_an_integration_are_real_ones(statehouse):
     with verifying(statehouse).begin_transaction() as tx:
         assert isinstance(tx, Transaction)
         tx.write("a", "k", 1)
-    assert verifying(statehouse).transact(lambda tx: tx.get("a", "k").value) == 1
+    assert verifying(statehouse).transact(lambda tx: tx.get("a", "k")) == 1
 
 
 def test_programs_may_keep_their_heads_in_one_file(tmp_path):

@@ -76,7 +76,7 @@ def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehous
     assert statehouse.get("store", "a") == "new"
     # A copy of the job would erase everything older than the copy.
     with pytest.raises(ManagedKeyError):
-        statehouse.restore("store", tx.commit_ts)
+        statehouse.rollback("store", tx.commit_ts)
 
 
 def test_remove_if_empty_spares_a_concurrent_write(statehouse):

@@ -67,7 +67,7 @@ class TestTogether:
 
         with mock.patch.object(reads, "get_place", get_place):
             tx = client.begin_transaction()
-            results = await asyncio.gather(tx.get("a", "x"), tx.get("a", "y"))
+            results = await asyncio.gather(tx.get_state("a", "x"), tx.get_state("a", "y"))
         assert [result.served_at for result in results] == [7, 7]
 
     @alone

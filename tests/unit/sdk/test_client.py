@@ -11,10 +11,10 @@ import pytest
 from statehouse._calls import cluster, history
 from statehouse.errors import (
     ConflictError,
-    FuturePointError,
     InvalidRequestError,
     MembershipError,
     OutcomeUnknownError,
+    PointOutOfRangeError,
     StatehouseError,
     TooLargeError,
 )
@@ -83,7 +83,7 @@ class TestReading:
         assert not client.read_state_at("a", "k", moment(first) - timedelta(seconds=1)).exists
 
     def test_the_future_is_refused(self, client):
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             client.get_state("a", "k", at=99)
 
     def test_a_moment_without_a_time_zone_is_refused(self, client):
@@ -213,7 +213,7 @@ class TestReading:
 class TestTransact:
     def test_it_commits_what_the_function_wrote_and_returns_its_result(self, client):
         def add(tx):
-            count = (tx.get("a", "n").value or 0) + 1
+            count = (tx.get("a", "n") or 0) + 1
             tx.write("a", "n", count)
             return count
 
@@ -223,7 +223,7 @@ class TestTransact:
         runs = []
 
         def interfered(tx):
-            seen = tx.get("a", "n").value
+            seen = tx.get("a", "n")
             if not runs:
                 put(client, "n", 10)
             runs.append(seen)
@@ -280,31 +280,34 @@ class TestTheCluster:
         assert client.version() == ("9.9.9", "cafe")
 
     def test_status_of_any_node_or_of_one(self, client, fake):
-        assert client.cluster_status().leader_name == "n1"
-        status = client.cluster_status(fake.nodes[2].address)
+        assert client.cluster.status().leader_name == "n1"
+        status = client.cluster.status(fake.nodes[2].address)
         assert (status.name, status.role, len(status.members)) == ("n3", "follower", 3)
         assert status.to_dict()["members"][0]["name"] == "n1"
 
     def test_who_is_no_member_is_not_asked_for_the_members(self, client, fake):
         for lifecycle in ("joining", "removed"):
             fake.nodes[0].lifecycle = lifecycle
-            assert client.cluster_status().name == "n2"
+            assert client.cluster.status().name == "n2"
         for node in fake.nodes:
             node.lifecycle = "removed"
-        assert client.cluster_status().lifecycle == "removed"
+        assert client.cluster.status().lifecycle == "removed"
 
     def test_members_are_added_removed_and_given_the_lead_at_the_leader(self, client, fake):
         fake.elect(fake.nodes[1])
-        phases = [(step.phase, step.member and step.member.name) for step in client.add_member("p")]
+        phases = [
+            (step.phase, step.member and step.member.name)
+            for step in client.cluster.add_member("p")
+        ]
         assert phases == [("catching_up", None), ("voting", "n9")]
-        assert [member.name for member in client.remove_member("n3")] == ["n2"]
+        assert [member.name for member in client.cluster.remove_member("n3")] == ["n2"]
         assert fake.removed == ["n3"]
-        assert client.transfer_leadership("n3").name == "n3"
+        assert client.cluster.transfer_leadership("n3").name == "n3"
 
     def test_a_refused_change_says_why(self, client, fake):
         fake.nodes[0].will("RemoveMember", Refuse(common.REASON_MEMBERSHIP_REFUSED, "last voter"))
         with pytest.raises(MembershipError, match="last voter"):
-            client.remove_member("n1")
+            client.cluster.remove_member("n1")
 
     def test_too_many_keys_at_once_are_refused_with_the_limit(self, client):
         with pytest.raises(TooLargeError) as caught:

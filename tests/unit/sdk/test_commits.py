@@ -101,6 +101,6 @@ def test_names_are_checked_however_they_are_remembered(client, wrong):
         with pytest.raises(errors.InvalidRequestError):
             tx.require(agent_id, key, absent=True)
         with pytest.raises(errors.InvalidRequestError):
-            tx.get(agent_id, key)
+            tx.get_state(agent_id, key)
     tx.write("a", "k", 1)
     assert tx.commit() == 1

@@ -9,11 +9,11 @@ from hashlib import sha256
 
 import pytest
 from statehouse.models.events import (
-    ErasureMark,
-    LabelMark,
+    ErasureChange,
+    LabelChange,
     Metadata,
     Operation,
-    RemovalMark,
+    RemovalChange,
     ReplayEvent,
     replay_state,
 )
@@ -44,7 +44,7 @@ def test_a_line_ends_with_who_and_why():
     why = Metadata(actor="me", reason="it\nrained", run_id="r1", tool_call_id="t1")
     (line,) = pretty(Operation("k", 1, 1), metadata=why)
     assert line.endswith("v=1  1  me: it\\nrained  run=r1  tool=t1")
-    (line,) = pretty(Operation("", None, 1, mark=LabelMark("then", 5)), metadata=why)
+    (line,) = pretty(Operation("", None, 1, mark=LabelChange("then", 5)), metadata=why)
     assert line.endswith("MARK   label then -> 5  me: it\\nrained  run=r1  tool=t1")
 
 
@@ -143,7 +143,7 @@ def committed(commit_ts, *operations):
 EVENTS = [
     committed(3, Operation("b", 1, 1), Operation("a", {"x": [1.0, None]}, 1)),
     committed(5, Operation("b", 2, 2), Operation("b", 3, 3), Operation("gone", b"\x00", 1)),
-    committed(6, Operation("", None, 1, mark=LabelMark("then", 5))),
+    committed(6, Operation("", None, 1, mark=LabelChange("then", 5))),
     committed(8, Operation("gone", None, 2, deleted=True), Operation("ü", b"\xff", 1)),
 ]
 
@@ -162,11 +162,11 @@ def test_events_leave_the_state_they_tell_of():
 @pytest.mark.parametrize(
     ("operation", "keys"),
     [
-        (Operation("", None, 1, mark=RemovalMark()), []),
+        (Operation("", None, 1, mark=RemovalChange()), []),
         (Operation("b", None, 4, erased=True), ["a", "ü"]),
-        (Operation("", None, 1, mark=ErasureMark(key="b")), ["a", "ü"]),
-        (Operation("", None, 1, mark=ErasureMark(prefix="ü")), ["a", "b"]),
-        (Operation("", None, 1, mark=ErasureMark(before=5)), ["b", "ü"]),
+        (Operation("", None, 1, mark=ErasureChange(key="b")), ["a", "ü"]),
+        (Operation("", None, 1, mark=ErasureChange(prefix="ü")), ["a", "b"]),
+        (Operation("", None, 1, mark=ErasureChange(before=5)), ["b", "ü"]),
     ],
 )
 def test_replay_state_applies_removals_and_erasures(operation, keys):

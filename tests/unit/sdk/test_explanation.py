@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from statehouse.formatting import format_event_pretty, format_event_verbose
 from statehouse.models.events import (
-    CursorMark,
-    ForkMark,
-    LabelMark,
+    CursorChange,
+    ForkChange,
+    LabelChange,
     Metadata,
     Operation,
     ReplayEvent,
@@ -117,11 +117,11 @@ def test_causes_and_reads_can_be_walked():
 
 def test_marks_have_lines_of_their_own():
     marks = [
-        LabelMark("then", 5),
-        LabelMark("then", 0),
-        ForkMark("parent", 4),
-        CursorMark("mailer", 9),
-        CursorMark("mailer", 0, deleted=True),
+        LabelChange("then", 5),
+        LabelChange("then", 0),
+        ForkChange("parent", 4),
+        CursorChange("mailer", 9),
+        CursorChange("mailer", 0, deleted=True),
     ]
     event = ReplayEvent("t", 9, [Operation("", None, 1, agent_id="a", mark=mark) for mark in marks])
     assert [line.partition("MARK")[2].strip() for line in format_event_pretty(event)] == [

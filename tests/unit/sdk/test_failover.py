@@ -256,7 +256,7 @@ class TestExactlyOnce:
         all_times(fake.nodes[0], "Commit", Break())
         with pytest.raises(OutcomeUnknownError, match=r"call commit\(\) again"):
             tx.commit()
-        for use in (tx.abort, lambda: tx.write("a", "k", 2), lambda: tx.get("a", "k")):
+        for use in (tx.abort, lambda: tx.write("a", "k", 2), lambda: tx.get_state("a", "k")):
             with pytest.raises(OutcomeUnknownError):
                 use()
         fake.nodes[0]._scripts.clear()
@@ -412,27 +412,27 @@ class TestNeverTwice:
         client.get_state("a", "k")
         fake.nodes[0].will("RemoveMember", LoseAnswer())
         with pytest.raises(StatehouseError, match="may or may not"):
-            client.remove_member("n3")
+            client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
     def test_a_change_of_members_does_not_leave_for_a_leader_that_has_died(self, client, fake):
         client.get_state("a", "k")
         fake.nodes[0].stop()
         fake.elect(fake.nodes[1])
-        client.remove_member("n3")
+        client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
     def test_a_change_of_members_goes_on_behind_a_removed_node(self, client, fake):
         refusal = Refuse(common.REASON_REMOVED, "was removed")
         fake.nodes[0].will("AddMember", refusal)
-        assert [step.phase for step in client.add_member("p")][-1] == "voting"
+        assert [step.phase for step in client.cluster.add_member("p")][-1] == "voting"
         fake.nodes[0].will("RemoveMember", refusal)
-        client.remove_member("n3")
+        client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
     def test_an_interrupted_addition_says_that_it_is_unfinished(self, client, fake):
         fake.nodes[0].will("AddMember", BreakAfter(1))
-        steps = client.add_member("p")
+        steps = client.cluster.add_member("p")
         assert next(steps).phase == "catching_up"
         with pytest.raises(UnavailableError, match="may still go on"):
             next(steps)

@@ -12,9 +12,9 @@ from statehouse._session import session as sessions
 from statehouse._session import streams
 from statehouse._wire import requests
 from statehouse.errors import (
-    FuturePointError,
     HistoryReplacedError,
     HistoryRewrittenError,
+    PointOutOfRangeError,
     UnavailableError,
 )
 from statehouse.models.events import Progress
@@ -121,11 +121,11 @@ def watched(session, after, **options):
     """What a watch tells until its script breaks for good."""
     request = requests.watch("n", "a", "", after, stale=False)
     plan = replay.events(session, request, from_now=after is None, **options)
-    told = session.told(plan, ends=(FuturePointError,))
+    told = session.told(plan, ends=(PointOutOfRangeError,))
     return [item if isinstance(item, Progress) else item.commit_ts for item in told]
 
 
-END = refused(FuturePointError("the end of the script"))
+END = refused(PointOutOfRangeError("the end of the script"))
 
 
 class TestWatch:
@@ -161,14 +161,14 @@ class TestWatch:
         resolved = wire.ResolveResponse(commit_ts=9)
         session = ScriptedSession(Resolve=[resolved], Replay=[[events(10), END]])
         request = requests.watch("n", "a", "", None, stale=True)
-        session.told(replay.events(session, request, from_now=True), ends=(FuturePointError,))
+        session.told(replay.events(session, request, from_now=True), ends=(PointOutOfRangeError,))
         assert session.asked["Resolve"][0].consistency == common.CONSISTENCY_STALE
 
     def test_the_last_are_sought_again_only_if_it_broke_off_while_seeking(self):
         answers = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
         session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=answers)
         plan = replay.events(session, requests.replay("n", "a", last=1, follow=True))
-        told = session.told(plan, ends=(FuturePointError,))
+        told = session.told(plan, ends=(PointOutOfRangeError,))
         assert [event.commit_ts for event in told] == [8, 9]
         _, again, after = session.asked["Replay"]
         assert (again.last, after.last, after.start.commit_ts) == (1, 0, 8)
@@ -187,7 +187,7 @@ class TestWatch:
                 seen.extend(event.commit_ts for event in batch)
                 now_s += 60
 
-        with pytest.raises(FuturePointError):
+        with pytest.raises(PointOutOfRangeError):
             session.run(read_slowly())
         assert seen == [1, 2]
 
@@ -239,7 +239,7 @@ def at(number):
 
 
 def proving(session, old):
-    return session.run(history.prove_extension(session, old, "n"))
+    return session.run(history.verify_consistency(session, old, "n"))
 
 
 def messages(*links):

@@ -108,12 +108,12 @@ def test_a_cursor_that_is_not_there_cannot_be_deleted():
 
 @pytest.mark.parametrize("number", [-1, 1.5, True, 2**64])
 def test_a_quota_is_a_number_that_can_be_sent(number):
-    with Statehouse("127.0.0.1:1") as client, pytest.raises(InvalidRequestError, match="followers"):
-        client.set_role("slow", quota=Quota(followers=number))
+    with Statehouse("127.0.0.1:1") as client, pytest.raises(InvalidRequestError, match="watchers"):
+        client.auth.set_role("slow", quota=Quota(watchers=number))
 
 
 def test_a_moment_without_a_time_zone_bans_nothing_and_ends_no_token():
     with Statehouse("127.0.0.1:1") as client:
-        for ask in (client.ban_earlier, client.new_token):
+        for ask in (client.auth.revoke_certificates_before, client.auth.create_token):
             with pytest.raises(InvalidRequestError, match="no time zone"):
                 ask("user/ada", datetime(2031, 5, 1))

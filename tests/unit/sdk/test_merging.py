@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from statehouse._calls import merging, reads
 from statehouse._wire import requests
-from statehouse.models.events import LabelMark
+from statehouse.models.events import LabelChange
 from statehouse_proto.v2.state_pb2 import GetManyRequest
 
 from statehouse import (
@@ -97,7 +97,7 @@ def test_only_what_is_written_is_demanded(merge_on):
     async def scenario(client):
         await write(client, "s", a=1, b=1)
         await write(client, "t", b=2)
-        merge = await client.merge("s", "t", choose="target", actor="x", extra={"mine": "1"})
+        merge = await client.merge("s", "t", strategy="target", actor="x", extra={"mine": "1"})
         (event,) = [event async for event in client.replay("t", start_ts=merge.commit_ts)]
         assert event.metadata.extra == {
             "mine": "1",
@@ -137,7 +137,7 @@ def test_some_keys_alone_and_then_the_rest(merge_on):
         merge = await client.merge("s", "t")
         assert [one.key for one in merge.written] == ["b"]
         assert await held(client, "t") == {"a": 0, "b": 1, "c": 0}
-        assert [label.name for label in await client.labels("t")] == ["merged/s"]
+        assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
 
     merge_on(scenario)
 
@@ -177,7 +177,7 @@ def test_more_than_a_transaction_holds_goes_on_where_it_stopped(merge_on, monkey
         merge = await client.merge("s", "t", atomic=False)
         assert len(merge.written) < 1000
         assert len(await held(client, "t")) == 3002
-        assert [label.name for label in await client.labels("t")] == ["merged/s"]
+        assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
 
     merge_on(scenario)
 
@@ -238,7 +238,7 @@ def test_two_merges_at_once_never_forget_the_later_one(merge_on, monkeypatch):
 
         monkeypatch.setattr(merging, "committed", beaten)
         assert (await client.merge("s", "t", prefix="a")).commit_ts is None
-        (label,) = await client.labels("t")
+        (label,) = await client.list_labels("t")
         assert (label.name, label.commit_ts) == ("merged/s", 4)
 
     merge_on(scenario)
@@ -259,10 +259,10 @@ def test_a_label_that_somebody_deleted_is_set_again(merge_on):
         await write(client, "s", a=1)
         await client.merge("s", "t")
         async with client.begin_transaction() as tx:
-            tx._mark("t", LabelMark("merged/s", 0))
+            tx._mark("t", LabelChange("merged/s", 0))
         await write(client, "s", b=1)
         await client.merge("s", "t")
-        assert [label.version for label in await client.labels("t")] == [3]
+        assert [label.version for label in await client.list_labels("t")] == [3]
 
     merge_on(scenario)
 

@@ -38,7 +38,7 @@ class TestAnotherCluster:
                 lambda: next(events),
                 lambda: client.get_state("a", "k", at=1),
                 lambda: client.list_keys("a"),
-                client.cluster_status,
+                client.cluster.status,
             ):
                 with pytest.raises(HistoryReplacedError, match="cluster second now"):
                     call()
@@ -85,7 +85,7 @@ class TestTwoClusters:
                 assert isinstance(aborted.value.cause, MixedClustersError)
                 assert first.url in str(aborted.value)
                 assert second.url in str(aborted.value)
-            assert client.cluster_status(second.url).cluster_id == "second"
+            assert client.cluster.status(second.url).cluster_id == "second"
             second.elect(None)
             assert put(client) == 1
             second.elect(second.nodes[0])

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
 from statehouse.models.events import (
-    CursorMark,
-    ForkMark,
-    LabelMark,
+    CursorChange,
+    ForkChange,
+    LabelChange,
     Metadata,
     Operation,
     Proof,
@@ -135,11 +135,11 @@ WRITTEN = [
         Operation("b", b"\x00", 1, agent_id="a"),
     ],
     [Operation("goal", None, 2, deleted=True, agent_id="a")],
-    [Operation("", None, 1, agent_id="a", mark=LabelMark("före", 2))],
-    [Operation("", None, 1, agent_id="f", mark=ForkMark('pa"rent', 2))],
-    [Operation("", None, 1, mark=CursorMark("c", 3, "a", "p/"))],
-    [Operation("", None, 2, mark=CursorMark("c", 0, deleted=True))],
-    [Operation("", None, 2, agent_id="a", mark=LabelMark("före", 0))],
+    [Operation("", None, 1, agent_id="a", mark=LabelChange("före", 2))],
+    [Operation("", None, 1, agent_id="f", mark=ForkChange('pa"rent', 2))],
+    [Operation("", None, 1, mark=CursorChange("c", 3, "a", "p/"))],
+    [Operation("", None, 2, mark=CursorChange("c", 0, deleted=True))],
+    [Operation("", None, 2, agent_id="a", mark=LabelChange("före", 0))],
     [],
 ]
 STORED = {0: (b'{"find":"water"}', b"\x00")}
@@ -148,11 +148,11 @@ STORED = {0: (b'{"find":"water"}', b"\x00")}
 def recorded(operation, stored, salt):
     """The operation as the server's log has it."""
     mark = operation.mark
-    if isinstance(mark, LabelMark):
+    if isinstance(mark, LabelChange):
         mark = system_records.Label(mark.name, mark.commit_ts)
-    elif isinstance(mark, ForkMark):
+    elif isinstance(mark, ForkChange):
         mark = system_records.Fork(mark.parent_id, mark.commit_ts)
-    elif isinstance(mark, CursorMark):
+    elif isinstance(mark, CursorChange):
         mark = system_records.Cursor(
             mark.name, mark.position, mark.agent_id, mark.prefix, mark.deleted
         )
@@ -255,7 +255,7 @@ FORGERIES = {
     "an agent": lambda event: first_operation(event, agent_id="b"),
     "a namespace": lambda event: first_operation(event, namespace="elsewhere"),
     "a delete": lambda event: first_operation(event, deleted=True, value=None),
-    "a mark": lambda event: first_operation(event, mark=LabelMark("x", 1)),
+    "a mark": lambda event: first_operation(event, mark=LabelChange("x", 1)),
     "an actor": lambda event: replace(event, metadata=replace(event.metadata, actor="y")),
     "free-form strings": lambda event: replace(event, metadata=replace(event.metadata, extra={})),
     "a cause": lambda event: replace(event, metadata=replace(event.metadata, caused_by=(9,))),
@@ -286,7 +286,7 @@ def test_a_forged_mark_is_noticed(number):
     events = record()
     changes = {"version": 9} if number == 5 else {}
     mark = events[number].operations[0].mark
-    field = "parent_id" if isinstance(mark, ForkMark) else "name"
+    field = "parent_id" if isinstance(mark, ForkChange) else "name"
     forged = replace(mark, **{field: "other"})
     events[number] = first_operation(events[number], mark=forged, **changes)
     assert check_events(events).bad_commit_ts == number + 1
@@ -359,14 +359,14 @@ class TestTheChain:
 def test_every_kind_of_mark_is_proven_in_a_replay_of_everything():
     with Server() as server, server.client() as client:
         client.put("a", "k", 1)
-        client.set_user("root", ["admin"])
-        client.set_role("scout", [Grant.on("default/a*", "read", "write")])
-        client.set_role("slow", [Grant.on("*", "read")], Quota(reads_per_s=5, followers=1))
-        client.set_user("ada", ["scout"])
-        client.remove_user("ada")
-        client.ban("ab12")
-        client.ban_earlier("user/eve", datetime(2024, 1, 1, tzinfo=UTC))
-        client.ban_earlier("user/eve", datetime(2024, 1, 1, tzinfo=UTC), lift=True)
+        client.auth.set_user("root", ["admin"])
+        client.auth.set_role("scout", [Grant.on("default/a*", "read", "write")])
+        client.auth.set_role("slow", [Grant.on("*", "read")], Quota(reads_per_s=5, watchers=1))
+        client.auth.set_user("ada", ["scout"])
+        client.auth.remove_user("ada")
+        client.auth.revoke_certificate("ab12")
+        client.auth.revoke_certificates_before("user/eve", datetime(2024, 1, 1, tzinfo=UTC))
+        client.auth.unrevoke_certificates_before("user/eve")
         client.set_retention(versions=3)
         client.label("a", "then")
         client.fork("a", "b")

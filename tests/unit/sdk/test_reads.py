@@ -134,8 +134,8 @@ def test_a_replay_tells_what_was_read_and_what_was_replaced(on_a_node):
     async def scenario(client):
         await client.put("a", "k", 1)
         async with client.begin_transaction() as tx:
-            await tx.get("a", "k")
-            await tx.get("a", "none")
+            await tx.get_state("a", "k")
+            await tx.get_state("a", "none")
             await tx.list_keys("a", prefix="k")
             tx.write("a", "k", 2)
             tx.write("a", "k", 3)
@@ -265,7 +265,11 @@ def test_verified_reads_refuse_what_was_changed_on_disk(tmp_path):
             for read in more_reads("b", verified=True) + more_reads("a"):
                 await read
             tx = client.begin_transaction(verified=True)
-            for read in [*more_reads("a", verified=True), *reads(tx, "a"), tx.get("a", "goal")]:
+            for read in [
+                *more_reads("a", verified=True),
+                *reads(tx, "a"),
+                tx.get_state("a", "goal"),
+            ]:
                 with pytest.raises(HistoryRewrittenError, match="what was committed") as refused:
                     await read
                 assert refused.value.commit_ts == 1

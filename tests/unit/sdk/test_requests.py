@@ -54,7 +54,7 @@ def test_a_label_needs_its_agent():
 @pytest.mark.parametrize(
     "ask",
     [
-        lambda: CLIENT.labels(""),
+        lambda: CLIENT.list_labels(""),
         lambda: CLIENT.lineage(5),
         lambda: CLIENT.delete_cursor(""),
         lambda: CLIENT.blame("a", prefix=5),
@@ -66,8 +66,8 @@ def test_a_label_needs_its_agent():
         lambda: CLIENT.history("a", "k", limit=-1),
         lambda: CLIENT.verify("a", after=4),
         lambda: CLIENT.verify(after=-1),
-        lambda: CLIENT.prove_extension("abc"),
-        lambda: CLIENT.prove_extension(Head(3, b"short")),
+        lambda: CLIENT.verify_consistency("abc"),
+        lambda: CLIENT.verify_consistency(Head(3, b"short")),
         lambda: requests.watch("n", "a", "", "then", stale=False),
         lambda: requests.watch("n", "a", "", -1, stale=False),
         lambda: requests.watch("n", "a", "", True, stale=False),
@@ -83,16 +83,16 @@ def test_what_cannot_be_asked_is_refused(ask):
         ask()
 
 
-@pytest.mark.parametrize("wait_s", [float("nan"), -1, True, "1"])
-def test_a_wait_that_would_never_end_or_begin_is_refused_before_anything_is_done(wait_s):
+@pytest.mark.parametrize("timeout", [float("nan"), -1, True, "1"])
+def test_a_wait_that_would_never_end_or_begin_is_refused_before_anything_is_done(timeout):
     for ask in (
-        lambda: CLIENT.erase("a", everything=True, wait_s=wait_s),
-        lambda: CLIENT.lease("a", "l", wait_s=wait_s),
-        lambda: CLIENT.claim("a", wait_s=wait_s),
-        lambda: CLIENT.transact(print, timeout=wait_s),
-        lambda: Queue(CLIENT, "a").claim(wait_s),
+        lambda: CLIENT.erase("a", everything=True, timeout=timeout),
+        lambda: CLIENT.lease("a", "l", timeout=timeout),
+        lambda: CLIENT.claim("a", timeout=timeout),
+        lambda: CLIENT.transact(print, timeout=timeout),
+        lambda: Queue(CLIENT, "a").claim(timeout),
     ):
-        with pytest.raises(InvalidRequestError, match="give seconds, 0 or more"):
+        with pytest.raises(InvalidRequestError, match="give seconds or a timedelta, 0 or more"):
             ask()
 
 
@@ -116,7 +116,7 @@ def test_editors_complete_the_metadata_that_is_taken():
     taken = list(inspect.signature(requests.metadata).parameters)
     assert list(MetadataFields.__annotations__) == taken
     begins = inspect.signature(CLIENT.begin_transaction).parameters
-    assert set(TransactionFields.__annotations__) == begins.keys() - {"namespace"}
+    assert set(TransactionFields.__annotations__) == begins.keys() - {"namespace", "timeout"}
     assert "MetadataFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation
 
 
@@ -143,7 +143,7 @@ def test_a_watch_begins_behind_a_commit_ts():
 
 def test_a_rule_that_keeps_for_too_long_is_told_the_most():
     with pytest.raises(InvalidRequestError, match=r"between 0 and .* \(11,574,074 d\)"):
-        CLIENT.set_retention(keep_for=1e13)
+        CLIENT.set_retention(max_age=1e13)
     for odd in (-1, float("nan"), 10**400, "30d", True):
-        with pytest.raises(InvalidRequestError, match="keep_for is "):
-            CLIENT.set_retention(keep_for=odd)
+        with pytest.raises(InvalidRequestError, match="max_age is "):
+            CLIENT.set_retention(max_age=odd)

@@ -15,7 +15,7 @@ from statehouse.errors import (
     OutcomeUnknownError,
     StatehouseError,
 )
-from statehouse.models.events import CursorMark, ReplayEvent
+from statehouse.models.events import CursorChange, ReplayEvent
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
@@ -240,4 +240,4 @@ def test_a_label_in_a_transaction_needs_a_number(blocking):
 def test_it_says_where_it_stands():
     _, reader = existing()
     assert repr(reader) == "<SubscriptionReader 'c' of a: through 5>"
-    assert reader.mark_at(7) == CursorMark("c", 7, "a", "")
+    assert reader.mark_at(7) == CursorChange("c", 7, "a", "")

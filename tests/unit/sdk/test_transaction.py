@@ -134,21 +134,21 @@ class TestBuffering:
 class TestReadingInside:
     def test_a_read_is_true_where_the_key_holds_a_value(self, client, tx):
         put(client, zero=0)
-        assert tx.get("a", "zero")
-        assert not tx.get("a", "nothing")
+        assert tx.get_state("a", "zero")
+        assert not tx.get_state("a", "nothing")
 
     def test_a_read_sees_the_own_write_and_the_own_delete(self, tx):
         tx.write("a", "k", {"x": 1})
-        assert tx.get("a", "k").value == {"x": 1}
-        assert tx.get("a", "k").version == 0
+        assert tx.get("a", "k") == {"x": 1}
+        assert tx.get_state("a", "k").version == 0
         tx.delete("a", "k")
-        assert not tx.get("a", "k").exists
+        assert not tx.get_state("a", "k").exists
 
     def test_a_read_is_repeatable_and_checked_at_commit(self, client, tx):
-        assert not tx.get("a", "k").exists
+        assert not tx.get_state("a", "k").exists
         with client.begin_transaction() as other:
             other.write("a", "k", "theirs")
-        assert not tx.get("a", "k").exists
+        assert not tx.get_state("a", "k").exists
         tx.write("a", "result", 1)
         with pytest.raises(ConflictError) as caught:
             tx.commit()
@@ -159,16 +159,16 @@ class TestReadingInside:
 
     def test_all_reads_see_the_state_of_the_first_one(self, client, tx):
         put(client, x=50, y=50)
-        x = tx.get("a", "x").value
+        x = tx.get("a", "x")
         put(client, x=40, y=60)
-        assert x + tx.get("a", "y").value == 100
+        assert x + tx.get("a", "y") == 100
         with pytest.raises(ConflictError):
             tx.commit()
 
     def test_a_delete_between_read_and_commit_is_noticed(self, client, tx):
         with client.begin_transaction() as first:
             first.write("a", "k", 1)
-        tx.get("a", "k")
+        tx.get_state("a", "k")
         with client.begin_transaction() as other:
             other.delete("a", "k")
         with pytest.raises(ConflictError, match="found deleted at version 2"):
@@ -255,7 +255,7 @@ class TestTheEnd:
             tx.abort,
             lambda: tx.write("a", "k", 1),
             lambda: tx.delete("a", "k"),
-            lambda: tx.get("a", "k"),
+            lambda: tx.get_state("a", "k"),
             lambda: tx.require("a", "k", absent=True),
         ):
             with pytest.raises(TransactionError, match="committed"):

@@ -6,7 +6,7 @@ import asyncio
 import pickle
 
 import pytest
-from statehouse.errors import InvalidRequestError, NotANumberError, NotFoundError, TooLargeError
+from statehouse.errors import InvalidRequestError, NotAnIntegerError, NotFoundError, TooLargeError
 from statehouse_server.node.node import Node
 
 from statehouse import AsyncStatehouse, check_events
@@ -33,7 +33,7 @@ def test_results_stand_in_the_order_of_the_operations(on_a_node):
         async with client.begin_transaction() as tx:
             tx.write("a", "k", 1)
             tx.append("a", "log/", b"raw")
-            tx.add("a", "n", 5)
+            tx.increment("a", "n", 5)
             tx.create("a", "there", 2)
             tx.create("a", "new", 3)
             tx.delete("a", "k")
@@ -67,7 +67,7 @@ def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monke
     async def scenario(client):
         async def commit_erase_and_retry(node, commits):
             await node.commit(commits[0][0])
-            await client.erase("a", key="n", reason="asked for it", wait_s=0)
+            await client.erase("a", key="n", reason="asked for it", timeout=0)
             await client.get("a", "n")  # Waits until the erasure is complete.
             node.submit(commits)
 
@@ -78,14 +78,14 @@ def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monke
         tasks = []
         monkeypatch.setattr(Node, "submit", submit_once)
         with pytest.raises(NotFoundError, match="committed at commit_ts 1, but its sum was erased"):
-            await client.add("a", "n", 5)
+            await client.increment("a", "n", 5)
 
     on_a_node(scenario)
 
 
 def test_many_at_once_never_conflict(on_a_node):
     async def scenario(client):
-        sums = await asyncio.gather(*[client.add("a", "n") for _ in range(100)])
+        sums = await asyncio.gather(*[client.increment("a", "n") for _ in range(100)])
         assert sorted(sums) == list(range(1, 101))
         keys = await asyncio.gather(*[client.append("a", "log/", n) for n in range(100)])
         assert await client.list_keys("a", prefix="log/") == sorted(set(keys))
@@ -102,8 +102,8 @@ def test_adding_to_something_else_names_the_key_and_its_type(on_a_node):
         await client.put("a", "words", ["x"])
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
-        tx.add("a", "words", 1)
-        with pytest.raises(NotANumberError) as refused:
+        tx.increment("a", "words", 1)
+        with pytest.raises(NotAnIntegerError) as refused:
             await tx.commit()
         error = pickle.loads(pickle.dumps(refused.value))
         assert (error.agent_id, error.key, error.kind) == ("a", "words", "array")
@@ -116,15 +116,15 @@ def test_adding_to_something_else_names_the_key_and_its_type(on_a_node):
 def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
     async def scenario(client):
         tx = client.begin_transaction()
-        tx.add("a", "n")
+        tx.increment("a", "n")
         tx.create("a", "k", 1)
         tx.append("a", "log/", 1)
         for key in ("n", "k"):
             with pytest.raises(InvalidRequestError, match="decided by the commit"):
-                await tx.get("a", key)
+                await tx.get_state("a", key)
         assert await tx.list_keys("a", prefix="log/") == []
         tx.write("a", "n", 7)
-        assert (await tx.get("a", "n")).value == 7
+        assert (await tx.get("a", "n")) == 7
         await tx.commit()
         assert tx.results == [1, True, "log/0000000000000001-0002", None]
 
@@ -135,14 +135,14 @@ def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
 def test_only_whole_numbers_of_64_bits_can_be_added(number):
     tx = AsyncStatehouse().begin_transaction()
     with pytest.raises(InvalidRequestError, match="64 bits"):
-        tx.add("a", "n", number)
+        tx.increment("a", "n", number)
 
 
 def test_values_may_go_by_themselves(on_a_node):
     async def scenario(client):
         key = await client.append("a", "log/", 1, ttl=60)
         assert await client.create("a", "k", 1, ttl=60)
-        assert await client.add("a", "n", 1, ttl=60) == 1
+        assert await client.increment("a", "n", 1, ttl=60) == 1
         async with client.begin_transaction() as tx:
             tx.write("a", key, 2)
             with pytest.raises(InvalidRequestError, match="ttl"):
@@ -166,7 +166,7 @@ def test_history_tells_how_values_came_to_be_and_proves_it(on_a_node):
         async with client.begin_transaction() as tx:
             tx.create("a", "k", 1)
             tx.create("a", "k", 2)
-            tx.add("a", "n", 1)
+            tx.increment("a", "n", 1)
             tx.write("a", "n", 2)
             tx.append("a", "log/", 3)
         (event,) = [event async for event in client.replay("a", with_proof=True)]

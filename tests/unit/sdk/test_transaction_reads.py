@@ -82,7 +82,7 @@ def test_all_reads_see_one_commit_whichever_comes_first(on_a_node):
             await put(client, b=2)
             for read in (by_list, by_scan, by_many):
                 assert await read(tx) == ["a"]
-            assert not (await tx.get("room", "b")).exists
+            assert not (await tx.get_state("room", "b")).exists
             with pytest.raises(ConflictError):
                 await tx.commit()
             async with client.begin_transaction() as clearing:

@@ -6,7 +6,7 @@ import asyncio
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import FuturePointError
+from statehouse import PointOutOfRangeError
 from statehouse.console.pages.runs import calls_of_event, calls_of_log, recorded_run
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ async def show_moment(visit: Visit) -> Response:
 async def _moment(visit: Visit, source: Source, at: int | None) -> dict[str, Any]:
     agent_id, opened = visit.text("id"), visit.texts("open")
     if at is not None and at > source.head:
-        raise FuturePointError(f"commit {at} is still to come; the last one is {source.head}")
+        raise PointOutOfRangeError(f"commit {at} is still to come; the last one is {source.head}")
     at = source.head if at is None else at
     moment, folders = await asyncio.gather(
         source.moment(agent_id, at), source.folders(agent_id, at, visit.text("after"))

@@ -22,7 +22,7 @@ from statehouse.managed import check_unmanaged
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from statehouse import Erased
+    from statehouse import ErasureStatus
     from statehouse.console.request_context import Visit
 
 ERASE_WAIT_S: Final = 3.0
@@ -90,18 +90,18 @@ async def _revert(visit: Visit, _: Form, about: dict[str, Any]) -> Done:
 
 async def _restore(visit: Visit, _: Form, about: dict[str, Any]) -> Done:
     agent_id = visit.text("id")
-    commit_ts = await visit.console.client.restore(agent_id, _at(visit), **about)
+    commit_ts = await visit.console.client.rollback(agent_id, _at(visit), **about)
     return commit_ts, visit.link("agent", id=agent_id)
 
 
-async def _erasure(visit: Visit, **options: Any) -> Erased:
+async def _erasure(visit: Visit, **options: Any) -> ErasureStatus:
     """Erases the key, or everything; a missing key must not mean everything."""
     what = {"everything": True} if visit.text("do") == "erase-all" else {"key": visit.text("key")}
     return await visit.console.client.erase(visit.text("id"), **what | options)
 
 
 async def _erase(visit: Visit, _: Form, about: dict[str, Any]) -> Done:
-    erased = await _erasure(visit, wait_s=ERASE_WAIT_S, **about)
+    erased = await _erasure(visit, timeout=ERASE_WAIT_S, **about)
     record = json.dumps(erased.to_dict())
     return erased.commit_ts, visit.page("erased.html", erased=erased, record=record)
 

@@ -16,7 +16,7 @@ async def show(visit: Visit) -> Response:
     """One page of the removed agents that the user may read, by name."""
     prefix = visit.text("prefix")
     names = await visit.console.client.list_agents(
-        visit.namespace,
+        namespace=visit.namespace,
         prefix=prefix,
         after=visit.text("after"),
         limit=ROWS + 1,

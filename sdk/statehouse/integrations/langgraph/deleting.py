@@ -49,7 +49,7 @@ def _is_emptied_thread(client: Any, agent_id: str) -> Plan[bool]:
     """Whether an agent without keys exists, and was a thread until its checkpoints were deleted."""
     if (yield client.list_agents(prefix=agent_id, limit=1)) != [agent_id]:
         return False
-    versions = client.history(agent_id, Place(agent_id, "").newest, newest_first=True, limit=1)
+    versions = client.history(agent_id, Place(agent_id, "").newest, reverse=True, limit=1)
     return bool((yield versions))
 
 
@@ -65,7 +65,7 @@ def erase_thread(client: Any, thread: str) -> Plan[None]:
     """Erases the saver's keys in a deleted thread and its copies, and removes emptied copies."""
     metadata = {"actor": "langgraph", "reason": "thread deleted"}
     try:
-        erased = yield client.erase(thread, prefix=THREAD_KEYS, forks=True, wait_s=0, **metadata)
+        erased = yield client.erase(thread, prefix=THREAD_KEYS, forks=True, timeout=0, **metadata)
     except NotFoundError:
         return
     for copy in sorted((yield from copies_of(client, thread))):

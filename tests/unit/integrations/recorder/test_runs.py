@@ -632,9 +632,9 @@ def test_merge_revert_and_partial_restore_are_rejected(client, agent_id, desk):
         pass
     answered = client.get_state(agent_id, "runs/trip/responses/000001").commit_ts
     for operation in (
-        lambda: client.merge(f"{agent_id}-b", agent_id, choose="source"),
+        lambda: client.merge(f"{agent_id}-b", agent_id, strategy="source"),
         lambda: client.revert(agent_id, answered),
-        lambda: client.restore(agent_id, start, prefix="runs/trip/requests/"),
+        lambda: client.rollback(agent_id, start, prefix="runs/trip/requests/"),
     ):
         with pytest.raises(ManagedKeyError, match="recorded run"):
             operation()
@@ -647,13 +647,13 @@ def test_restore_gives_the_run_as_it_was_and_forks_use_the_new_calls(client, age
     with record(agent_id, "trip", client=client):
         desk.work("Rome")
     first = Run.load(agent_id, "trip", client)
-    client.restore(agent_id, start)
+    client.rollback(agent_id, start)
     client.put(agent_id, "plan", "second")
     with record(agent_id, "trip", client=client):
         desk.work("Oslo", "Bern")
     with fork(Run.load(agent_id, "trip", client), 1, f"{agent_id}-b", client=client) as forked:
         assert client.get(forked.agent_id, "plan") == "second"
-    client.restore(agent_id, first.commit_ts)
+    client.rollback(agent_id, first.commit_ts)
     restored = Run.load(agent_id, "trip", client)
     assert (restored.about, restored.calls) == (first.about, first.calls)
 
@@ -661,7 +661,7 @@ def test_restore_gives_the_run_as_it_was_and_forks_use_the_new_calls(client, age
 def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id, desk):
     with record(agent_id, "trip", client=client):
         desk.work("Rome")
-    client.erase(agent_id, key="runs/trip", wait_s=0)
+    client.erase(agent_id, key="runs/trip", timeout=0)
     with pytest.raises(NotFoundError, match="erase the prefix"):
         record(agent_id, "trip", client=client).__enter__()
 
@@ -671,10 +671,10 @@ def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, desk):
         desk.work("Rome", "Paris")
     with fork(Run.load(agent_id, "trip", client), 2, f"{agent_id}-b", client=client):
         desk.work("Rome", "Paris")
-    erased = client.erase(agent_id, prefix="runs/trip/", wait_s=0)
+    erased = client.erase(agent_id, prefix="runs/trip/", timeout=0)
     assert [copy.agent for copy in erased.remaining] == [f"{agent_id}-b"]
-    client.erase(agent_id, prefix="runs/trip/", forks=True, wait_s=0)
-    client.erase(agent_id, key="runs/trip", forks=True, wait_s=0)
+    client.erase(agent_id, prefix="runs/trip/", forks=True, timeout=0)
+    client.erase(agent_id, key="runs/trip", forks=True, timeout=0)
     for agent in (agent_id, f"{agent_id}-b"):
         history = str(list(client.replay(agent)))
         assert "Rome" not in history

@@ -16,7 +16,7 @@ def test_a_transaction_conflicts_when_a_fork_with_the_same_version_replaces_its_
             await client.put("main", "plan", "of main")
             await client.put("branch", "plan", "of the branch")
             outdated = client.begin_transaction()
-            read = await outdated.get("main", "plan")
+            read = await outdated.get_state("main", "plan")
             await client.remove_agent("main")
             await client.fork("branch", "main")
             assert (await client.get_state("main", "plan")).version == read.version
@@ -24,7 +24,7 @@ def test_a_transaction_conflicts_when_a_fork_with_the_same_version_replaces_its_
             with pytest.raises(ConflictError):
                 await outdated.commit()
             async with client.begin_transaction() as current:
-                plan = await current.get("main", "plan")
+                plan = await current.get_state("main", "plan")
                 current.write("main", "plan", plan.value + ", revised")
             assert await client.get("main", "plan") == "of the branch, revised"
 

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Unpack
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
-from statehouse._async.time_travel import AsyncTimeTravel
 from statehouse._calls import marks, reads
+from statehouse._calls.transaction import TransactionBuffer
+from statehouse._session.drivers import AwaitingSession
+from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_number
 from statehouse.errors import NotFoundError
 from statehouse.models.cluster import NO_QUOTA, AccessCheck, AccessToken, User
-from statehouse.models.events import BanMark, RoleMark, UserMark
+from statehouse.models.events import RevocationChange, RoleChange, UserChange
 from statehouse.models.state import us_of_datetime
 
 if TYPE_CHECKING:
@@ -25,14 +27,17 @@ if TYPE_CHECKING:
     from statehouse.models.events import MetadataFields, ReplayEvent
 
 
-class AsyncAccessControl(AsyncTimeTravel):
-    """The methods of `AsyncStatehouse` for users, roles and tokens.
+class AsyncAuth:
+    """Users, roles, tokens and certificate revocation, available as `AsyncStatehouse.auth`."""
 
-    They need the role admin, but for `check_access` about oneself. Built in are the roles admin,
-    operator, reader and writer. As long as there are no users, nobody is asked.
-    """
+    def __init__(self, session: AwaitingSession, client_config: config.ClientConfig) -> None:
+        self._session = session
+        self._config = client_config
 
-    async def access(self) -> Access:
+    def _transaction(self, metadata: Mapping[str, Any]) -> TransactionBuffer:
+        return TransactionBuffer(self._config.namespace, None, requests.metadata(**metadata))
+
+    async def describe(self) -> Access:
         """All users and roles."""
         return await self._session.run(marks.access)
 
@@ -43,12 +48,13 @@ class AsyncAccessControl(AsyncTimeTravel):
 
         verb: read, write, erase, operate or admin.
         """
-        fields = {"agent_id": agent_id} if agent_id else {}
-        request = self._request(access_pb2.CheckAccessRequest, namespace, **fields)
+        fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
+        fields["namespace"] = self._config.namespace if namespace is None else namespace
+        request = requests.build(access_pb2.CheckAccessRequest, **fields)
         request.user, request.verb = user, verb
         return await self._session.run(reads.model, request, AccessCheck)
 
-    async def access_log(self) -> list[ReplayEvent]:
+    async def audit_log(self) -> list[ReplayEvent]:
         """Every change of users and roles, with who made it."""
         return await self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
 
@@ -62,13 +68,13 @@ class AsyncAccessControl(AsyncTimeTravel):
         """Makes or changes a role; returns the commit_ts. It counts for all its users at once."""
         for what, number in quota.to_dict().items():
             checked_number(number, what)
-        mark = RoleMark(checked_name(name, "name"), tuple(grants), quota=quota)
-        return await self._session.run(marks.set_role, self._transaction(None, metadata), mark)
+        mark = RoleChange(checked_name(name, "name"), tuple(grants), quota=quota)
+        return await self._session.run(marks.set_role, self._transaction(metadata), mark)
 
     async def remove_role(self, name: str, **metadata: Unpack[MetadataFields]) -> int:
         """Removes a role that no user has; returns the commit_ts. Raises NotFoundError."""
-        mark = RoleMark(checked_name(name, "name"), deleted=True)
-        return await self._session.run(marks.set_role, self._transaction(None, metadata), mark)
+        mark = RoleChange(checked_name(name, "name"), deleted=True)
+        return await self._session.run(marks.set_role, self._transaction(metadata), mark)
 
     async def set_user(
         self, name: str, roles: Iterable[str], **metadata: Unpack[MetadataFields]
@@ -76,21 +82,21 @@ class AsyncAccessControl(AsyncTimeTravel):
         """Makes a user, or gives it other roles; returns the commit_ts. Its tokens stay."""
         chosen = tuple(sorted(set(roles)))
 
-        def change(user: User | None) -> UserMark:
-            return UserMark(name, chosen, user.tokens if user else ())
+        def change(user: User | None) -> UserChange:
+            return UserChange(name, chosen, user.tokens if user else ())
 
         return await self._change_user(name, change, metadata)
 
     async def remove_user(self, name: str, **metadata: Unpack[MetadataFields]) -> int:
         """Removes a user with all tokens; returns the commit_ts. Raises NotFoundError."""
 
-        def change(user: User | None) -> UserMark:
-            return UserMark(_there(user, name).name, deleted=True)
+        def change(user: User | None) -> UserChange:
+            return UserChange(_there(user, name).name, deleted=True)
 
         return await self._change_user(name, change, metadata)
 
-    async def new_token(
-        self, user: str, ends_at: datetime | None = None, **metadata: Unpack[MetadataFields]
+    async def create_token(
+        self, user: str, expires_at: datetime | None = None, **metadata: Unpack[MetadataFields]
     ) -> str:
         """Makes a token for a user. Only here is it ever shown: the cluster keeps a digest.
 
@@ -98,17 +104,17 @@ class AsyncAccessControl(AsyncTimeTravel):
         """
         token_id = secrets.token_hex(4)
         token = f"sh_{token_id}_{secrets.token_urlsafe(32)}"
-        ends_at_us = 0 if ends_at is None else us_of_datetime(ends_at)
+        ends_at_us = 0 if expires_at is None else us_of_datetime(expires_at)
         made = AccessToken(token_id, sha256(token.encode()).hexdigest(), ends_at_us)
 
-        def change(known: User | None) -> UserMark:
+        def change(known: User | None) -> UserChange:
             known = _there(known, user)
-            return UserMark(user, known.roles, (*known.tokens, made))
+            return UserChange(user, known.roles, (*known.tokens, made))
 
         await self._change_user(user, change, metadata)
         return token
 
-    def credentials_with(self, token: str) -> str:
+    def export_credentials(self, token: str) -> str:
         """The text of a file of credentials with this token: all that its user's client needs."""
         return config.credentials_with(self._config, token)
 
@@ -119,51 +125,50 @@ class AsyncAccessControl(AsyncTimeTravel):
         """
         name = await self._session.run(marks.owner_of, token_id)
 
-        def change(user: User | None) -> UserMark:
+        def change(user: User | None) -> UserChange:
             user = _there(user, name)
             left = tuple(token for token in user.tokens if token.token_id != token_id)
-            return UserMark(name, user.roles, left)
+            return UserChange(name, user.roles, left)
 
         return await self._change_user(name, change, metadata)
 
-    async def ban(
-        self, serial: str, *, lift: bool = False, **metadata: Unpack[MetadataFields]
+    async def revoke_certificate(self, serial: str, **metadata: Unpack[MetadataFields]) -> int:
+        """Revoke a certificate by its hexadecimal serial number."""
+        return await self._ban(RevocationChange(_normalized(serial)), metadata)
+
+    async def unrevoke_certificate(self, serial: str, **metadata: Unpack[MetadataFields]) -> int:
+        """Undo `revoke_certificate`."""
+        return await self._ban(RevocationChange(_normalized(serial), deleted=True), metadata)
+
+    async def revoke_certificates_before(
+        self, owner: str, issued_before: datetime, **metadata: Unpack[MetadataFields]
     ) -> int:
-        """Revokes a certificate at once, on open connections too; returns the commit_ts.
+        """Revoke all certificates of one owner that became valid before a point in time."""
+        cutoff_s = us_of_datetime(issued_before) // 10**6
+        change = RevocationChange("", False, checked_name(owner, "owner"), cutoff_s)
+        return await self._ban(change, metadata)
 
-        serial: its number in hexadecimal digits. lift: takes the ban back. Nodes can be banned like
-        users: leave a majority of them.
-        """
-        mark = BanMark(checked_name(serial, "serial").replace(":", "").lower().lstrip("0"), lift)
-        return await self._ban(mark, metadata)
-
-    async def ban_earlier(
-        self,
-        owner: str,
-        began_before: datetime,
-        *,
-        lift: bool = False,
-        **metadata: Unpack[MetadataFields],
+    async def unrevoke_certificates_before(
+        self, owner: str, **metadata: Unpack[MetadataFields]
     ) -> int:
-        """As `ban`, for all certificates of one owner that became valid before a moment.
+        """Undo `revoke_certificates_before`."""
+        return await self._ban(RevocationChange("", True, checked_name(owner, "owner")), metadata)
 
-        owner: "user/NAME" or "node/NAME".
-        """
-        began_s = 0 if lift else us_of_datetime(began_before) // 10**6
-        mark = BanMark("", lift, checked_name(owner, "owner"), began_s)
-        return await self._ban(mark, metadata)
-
-    async def _ban(self, mark: BanMark, metadata: Mapping[str, Any]) -> int:
-        tx = self._transaction(None, metadata)
+    async def _ban(self, mark: RevocationChange, metadata: Mapping[str, Any]) -> int:
+        tx = self._transaction(metadata)
         tx._mark("", mark)
         what = f"the ban of {mark.serial or mark.owner}"
         return await self._session.run(marks.committed, tx, what, "set it again: no harm is done")
 
     async def _change_user(self, name: str, change: Any, metadata: Mapping[str, Any]) -> int:
         def begin() -> Any:
-            return self._transaction(None, metadata)
+            return self._transaction(metadata)
 
         return await self._session.run(marks.change_user, begin, checked_name(name, "name"), change)
+
+
+def _normalized(serial: str) -> str:
+    return checked_name(serial, "serial").replace(":", "").lower().lstrip("0")
 
 
 def _there(user: User | None, name: str) -> User:
