@@ -28,7 +28,7 @@ from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster as new_cluster
 from statehouse_server.recovery import restore as restoring
 from statehouse_server.recovery.repeat_erasures import read_list
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,8 +48,8 @@ _REFUSALS = (
     IdentityError,
     JournalCorruptError,
     OSError,
-    StoreFailed,
-    StoreRefused,
+    StoreFailedError,
+    StoreOpenError,
     new_cluster.RecoveryRefused,
     recovery.DivergedError,
 )

@@ -39,7 +39,7 @@ from statehouse_server.node.monitoring.http import HttpServer
 from statehouse_server.node.monitoring.monitor import Monitor
 from statehouse_server.node.node import Node
 from statehouse_server.rpc.server import BindError, RpcServer
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 if TYPE_CHECKING:
     from typing import NoReturn
@@ -93,7 +93,7 @@ _REFUSALS = (
     IdentityError,
     JournalCorruptError,
     StartupError,
-    StoreRefused,
+    StoreOpenError,
 )
 """Reasons why a node cannot start that are not bugs; each text explains itself."""
 
@@ -141,7 +141,7 @@ def main(file: Path | None, print_config: bool, end_with: int | None, **flags: o
     process.prepare()
     try:
         asyncio.run(_serve(effective.config, end_with))
-    except (*_REFUSALS, StoreFailed, OSError) as error:
+    except (*_REFUSALS, StoreFailedError, OSError) as error:
         _refuse(_explained(error, effective.config), exit_code_of(error))
 
 
@@ -204,7 +204,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         monitor.stop()
     try:
         files.close()
-    except StoreFailed as error:
+    except StoreFailedError as error:
         # Nothing acknowledged is lost, as the journal has it; but this is not a clean stop.
         _fault(error)
     _log.info("Stopped")

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from statehouse_server.storage.table_rows import StoreFailed
+from statehouse_server.storage.table_rows import StoreFailedError
 
 from statehouse import Statehouse
 from tests.chaos.client import event_of
@@ -99,7 +99,7 @@ def broken_chain(name: str, data: Path) -> list[str]:
     """What is wrong with the events and values on the disk of a stopped node."""
     try:
         verify_chain(data)
-    except StoreFailed as error:
+    except StoreFailedError as error:
         return [f"the disk of {name}: {error}"]
     return []
 

@@ -19,11 +19,11 @@ import pytest
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec
 from statehouse_server.core.keys import META_STATE, Table
-from statehouse_server.core.model import Committed, Refused
+from statehouse_server.core.model import Committed, Rejected
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files import migration
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 MEMBERS = Path(__file__).resolve().parents[1] / "data" / "0.1.0" / "members.tar.xz"
 
@@ -44,7 +44,7 @@ def rows_of(store):
             rows[place] = (
                 receipts.committed,
                 {
-                    sequence: (asked, Refused(answer.reason, "", answer.conflicts))
+                    sequence: (asked, Rejected(answer.reason, "", answer.conflicts))
                     for sequence, (asked, answer) in receipts.refused.items()
                 },
             )
@@ -124,5 +124,5 @@ def test_a_list_of_files_that_a_power_cut_has_torn_is_looked_through_first(membe
     if lost_bytes == 5:
         assert len(rows_after_the_log(home, [])) > 800
     else:
-        with pytest.raises(StoreRefused, match="84 was durable before"):
+        with pytest.raises(StoreOpenError, match="84 was durable before"):
             rows_after_the_log(home, [])

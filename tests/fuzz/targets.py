@@ -23,7 +23,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.config import ConfigError, load
 from statehouse_server.core import codec, model, validation
 from statehouse_server.core.codec import CodecError
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.rpc.v1 import values
 from statehouse_server.rpc.wire import commits
 
@@ -77,7 +77,7 @@ def log_entry(data: bytes) -> None:
         # Bytes may have fields that only a newer program knows; of those known there is one form.
         if codec.decode_transaction(codec.encode_transaction(transaction)) != transaction:
             raise AssertionError("a transaction does not come back as it was")
-        with contextlib.suppress(Failure):
+        with contextlib.suppress(RequestError):
             validation.check_transaction(transaction)
     with contextlib.suppress(msgspec.DecodeError, ValueError):
         configuration.decode_change(data)
@@ -91,15 +91,15 @@ def client_commit(data: bytes) -> None:
         request = state_pb2.CommitRequest.FromString(data)
     except DecodeError:
         return
-    with contextlib.suppress(Failure):
+    with contextlib.suppress(RequestError):
         validation.check_transaction(*commits.transaction_from_wire(request))
 
 
 def client_value(data: bytes) -> None:
     """A JSON value as a client sends it, and as a v1 client would read it back."""
-    with contextlib.suppress(Failure):
+    with contextlib.suppress(RequestError):
         validation.check_value(1, data)
-        with contextlib.suppress(Failure):
+        with contextlib.suppress(RequestError):
             values.struct_of(1, data, "key")
 
 
@@ -109,7 +109,7 @@ def v1_write(data: bytes) -> None:
         request = v1.WriteRequest.FromString(data)
     except DecodeError:
         return
-    with contextlib.suppress(Failure):
+    with contextlib.suppress(RequestError):
         stored = values.json_of(request.value)
         validation.check_value(1, stored)
         values.struct_of(1, stored, "key")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Record
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreFailed
+from statehouse_server.storage.table_rows import StoreFailedError
 from statehouse_server.storage.views import StateView
 
 
@@ -16,7 +16,7 @@ def check_chain(view: StateView) -> None:
     last = [row for row in view.verify() if row is not None][-1]
     assert last.finished
     if last.fault:
-        raise StoreFailed(f"commit_ts {last.bad_commit_ts}: {last.fault}")
+        raise StoreFailedError(f"commit_ts {last.bad_commit_ts}: {last.fault}")
     assert last.through == view.commit_ts
     for namespace in view.namespaces():
         for agent in view.agents(namespace):
@@ -33,7 +33,7 @@ def _check_proven(view: StateView, namespace: str, agent_id: str) -> None:
                 results.append(
                     [record for record in view.scan(namespace, agent_id, at=at) if record]
                 )
-            except Failure as failure:
+            except RequestError as failure:
                 results.append(failure.reason)
         return results
 

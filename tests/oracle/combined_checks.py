@@ -48,7 +48,7 @@ def operation_of(operation):
             return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
         case statehouse.models.ErasureChange():
             return writing.mark(system_records.Erasure(mark.key, mark.prefix, mark.before), **names)
-    kind = getattr(system_records, type(mark).__name__.removesuffix("Mark"))
+    kind = getattr(system_records, type(mark).__name__.removesuffix("Change"))
     fields = {name: getattr(mark, name) for name in kind.__struct_fields__}
     return writing.mark(kind(**fields), **names)
 

@@ -132,7 +132,7 @@ class Steps:
     def trimmed(self, agent, at):
         return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
 
-    def commit_mark(self, call, agent, mark, may=()):
+    def commit_system_record(self, call, agent, mark, may=()):
         """Runs a call that commits one mark."""
         operation = writing.mark(mark, agent=agent)
         reason = self.model.rejection(operation)
@@ -166,7 +166,9 @@ class Steps:
         operations = self.adopt(lambda key: self.model.has_ttl(source, key, at))
         check("written agents", {operation.agent_id for operation in operations} - {target}, set())
         return {
-            op.key: value_of(op) for op in operations if not system_records.is_mark(target, op.key)
+            op.key: value_of(op)
+            for op in operations
+            if not system_records.is_system_record(target, op.key)
         }
 
     def read(self, agent, at):
@@ -274,7 +276,7 @@ class Steps:
         step(agent)
         is_touched = any(
             version.name[2].startswith(prefix if is_scan else key)
-            or version.name[2] in system_records.FOR_EVER
+            or version.name[2] in system_records.NEVER_TRIMMED
             for version in model.versions
             if version.commit_ts > began
         )
@@ -296,12 +298,12 @@ class Steps:
         client = self.client(parent, name)
         self.log("fork", parent, "at", at, "as", name)
         mark, may = system_records.Fork(parent, at), self.trimmed(parent, at)
-        self.commit_mark(lambda: client.fork(parent, name, at), name, mark, may)
+        self.commit_system_record(lambda: client.fork(parent, name, at), name, mark, may)
 
     def remove(self, agent=None):
         agent = agent or self.agent()
         self.log("remove", agent)
-        self.commit_mark(
+        self.commit_system_record(
             lambda: self.client(agent).remove_agent(agent), agent, system_records.Removal()
         )
 
@@ -313,7 +315,7 @@ class Steps:
         agent, name = self.agent(), self.random.choice("xy")
         client, at = self.client(agent), 0 if self.chance(0.2) else self.point(agent)
         self.log("label", agent, name, at or "deleted")
-        self.commit_mark(
+        self.commit_system_record(
             lambda: client.label(agent, name, at) if at else client.delete_label(agent, name),
             *(agent, system_records.Label(name, at), self.trimmed(agent, at) if at else ()),
         )
@@ -349,7 +351,9 @@ class Steps:
 
     def revert(self):
         model = self.model
-        writes = [v for v in model.versions if v.told and not system_records.is_mark(*v.name[1:])]
+        writes = [
+            v for v in model.versions if v.told and not system_records.is_system_record(*v.name[1:])
+        ]
         if not writes:
             return
         chosen = self.random.choice(writes[-15:] if self.chance(0.7) else writes)

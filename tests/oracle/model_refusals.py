@@ -95,7 +95,7 @@ def _mark_refusal(model, made):
     labels_there = {}
     for operation in made.operations:
         name = name_of(operation)
-        if not system_records.is_mark(*name[1:]):
+        if not system_records.is_system_record(*name[1:]):
             continue
         deletes = operation.kind == Kind.TOMBSTONE
         told = None if deletes else json.loads(operation.value)

@@ -71,7 +71,7 @@ class SdkModel(Model):
     def _track_change(self, version):
         namespace, agent, key = version.name
         if namespace != NAMESPACE or (
-            system_records.is_mark(agent, key) and key != system_records.FORK
+            system_records.is_system_record(agent, key) and key != system_records.FORK
         ):
             return
         life = self.generation(agent)
@@ -177,7 +177,7 @@ class SdkModel(Model):
                     if (
                         rule
                         and not rule.keeps_all
-                        and version.name[2] not in system_records.FOR_EVER
+                        and version.name[2] not in system_records.NEVER_TRIMMED
                     ):
                         self._allow_trimming(version, own, rule, removed_at)
 

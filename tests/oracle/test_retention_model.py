@@ -11,7 +11,7 @@ from random import Random
 import pytest
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.apply.engine import Engine
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Removal, Rule
@@ -117,7 +117,9 @@ class Twins:
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
         (answer,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
         agent = operation.agent_id
-        one = system_records.mark_of(agent, operation.key, operation.kind, operation.value)
+        one = system_records.decode_system_record(
+            agent, operation.key, operation.kind, operation.value
+        )
         named = one.parent_id if isinstance(one, Fork) else agent
         with self.store.view() as view:
             held = [read(view, named, key, one.commit_ts) for key in KEYS] if one.commit_ts else []
@@ -253,7 +255,7 @@ def attempt(call, *arguments):
     """The result of a read, or GONE."""
     try:
         return call(*arguments)
-    except Failure as failure:
+    except RequestError as failure:
         if failure.reason == Reason.TRIMMED and failure.earliest:
             return GONE
         raise

@@ -15,7 +15,7 @@ from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.timers import decode_lease
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, names
-from statehouse_server.core.model import Action, Committed, Ending, Expectation, Submission
+from statehouse_server.core.model import Action, Committed, Expectation, Expiration, Submission
 from statehouse_server.core.system_records import Fork, Lease, Removal
 
 from tests.helpers.chain import check_chain
@@ -67,7 +67,7 @@ class Model:
         self.values: dict[tuple[str, str], Value] = {}
         self.held: dict[tuple[str, str], Held] = {}
         self.begun: set[str] = set()
-        self.endings: list[Ending] = []
+        self.endings: list[Expiration] = []
         """All that a leader has ever seen in the store, due or not."""
         self.commit_ts = self.time_us = self.index = 0
 
@@ -240,9 +240,9 @@ def test_time_ends_what_the_model_says(history):
 
 def _endings(store):
     for key, row in store.rows.tables[Table.LEASES].items():
-        yield Ending(key, decode_lease(row).renewed_at)
+        yield Expiration(key, decode_lease(row).renewed_at)
     for key in store.rows.tables[Table.EXPIRIES]:
-        yield Ending(key[8:], int.from_bytes(key[:8], "big"))
+        yield Expiration(key[8:], int.from_bytes(key[:8], "big"))
 
 
 def _reason(answer):

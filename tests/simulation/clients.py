@@ -18,7 +18,7 @@ from statehouse_server.core.model import (
     Committed,
     Kind,
     Operation,
-    Refused,
+    Rejected,
     Submission,
     Transaction,
 )
@@ -153,7 +153,7 @@ class Clients:
             operation.outcome = OK
             operation.commit_ts, operation.versions = answer.commit_ts, answer.versions
             checker.acknowledged(answer.commit_ts)
-        elif outcome.error is None and isinstance(answer, Refused):
+        elif outcome.error is None and isinstance(answer, Rejected):
             # The cluster has forgotten this client: nothing was written, and it needs a new id.
             operation.outcome = FAILED
             if answer.reason != Reason.OP_ID_EXPIRED:
@@ -226,4 +226,4 @@ class Clients:
 def _word(outcome: Outcome) -> str:
     if outcome.error is not None:
         return type(outcome.error).__name__
-    return "refused" if isinstance(outcome.result, Refused) else "done"
+    return "refused" if isinstance(outcome.result, Rejected) else "done"

@@ -26,7 +26,7 @@ from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
-from statehouse_server.storage.table_rows import StoreFailed
+from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.simulation.disk import CrashingNote, SimulatedDisk, WatchedJournal
 from tests.simulation.files import Crash
@@ -403,7 +403,7 @@ class SimulatedNode:
             self.disk.is_refused = True
             self.end()
             return
-        except (OSError, JournalFailedError, StoreFailed):
+        except (OSError, JournalFailedError, StoreFailedError):
             self._world.mark("stopped by an error of its disk")
             self._world.random.choice((self.end, self.lose_power))()
             self._world.restart_later(self)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 from tests.simulation.checker import Violation
 from tests.simulation.stores import RocksStore
@@ -34,7 +34,7 @@ def judge(world: World, leader: SimulatedNode) -> None:
         StateStore.copy(store, copy)
         try:
             rewind(copy, at)
-        except StoreRefused:
+        except StoreOpenError:
             world.count("restore: refused, as values are gone")
             return
         restored = StateStore(Path(folder, "state"), now_us=lambda: 0)

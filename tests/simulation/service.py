@@ -13,7 +13,7 @@ from statehouse_cluster.interfaces import NotLeaderError, Role
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Committed
 from statehouse_server.node import translation
 from statehouse_server.rpc.services import point_reads
@@ -56,7 +56,7 @@ def serve(
         else:
             _require_leading(engine)
             engine.read([_ReadTicket(address, reply, name, request)])
-    except Failure as failure:
+    except RequestError as failure:
         reply(_refused(failure, address))
 
 
@@ -72,7 +72,7 @@ class _Ticket:
             if outcome.error is not None:
                 raise _refusal(node, outcome.error)
             self._reply(self.answer(node, outcome))
-        except Failure as failure:
+        except RequestError as failure:
             self._reply(_refused(failure, self._address))
 
     def answer(self, node: SimulatedNode, outcome: Outcome) -> Any:
@@ -89,7 +89,7 @@ class _CommitTicket(_Ticket):
         node.decided(self._submission, answer)
         if isinstance(answer, Committed):
             return commits.committed_to_wire(answer)
-        raise Failure(Reason(answer.reason), answer.message, conflicts=answer.conflicts)
+        raise RequestError(Reason(answer.reason), answer.message, conflicts=answer.conflicts)
 
 
 class _ReadTicket(_Ticket):
@@ -139,15 +139,15 @@ def _status(node: SimulatedNode, engine: RaftNode) -> cluster.StatusResponse:
 def _require_room(node: SimulatedNode) -> None:
     if not node.has_room:
         node.met("write refused for want of room")
-        raise Failure(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
+        raise RequestError(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 
 def _require_serving(engine: RaftNode) -> None:
     role = engine.role()
     if role is Role.REMOVED:
-        raise Failure(Reason.REMOVED, f"{engine.name} was removed from its cluster")
+        raise RequestError(Reason.REMOVED, f"{engine.name} was removed from its cluster")
     if role is Role.JOINER:
-        raise Failure(Reason.NOT_READY, f"{engine.name} waits to be added to a cluster")
+        raise RequestError(Reason.NOT_READY, f"{engine.name} waits to be added to a cluster")
 
 
 def _require_leading(engine: RaftNode) -> None:
@@ -156,11 +156,11 @@ def _require_leading(engine: RaftNode) -> None:
         raise _not_leading(engine)
 
 
-def _not_leading(engine: RaftNode) -> Failure:
+def _not_leading(engine: RaftNode) -> RequestError:
     hint = _hint(engine)
     if hint is None or hint.name == engine.name:
-        return Failure(Reason.NO_LEADER, f"{engine.name} knows no leader")
-    return Failure(Reason.NOT_LEADER, f"{engine.name} does not lead", leader=hint)
+        return RequestError(Reason.NO_LEADER, f"{engine.name} knows no leader")
+    return RequestError(Reason.NOT_LEADER, f"{engine.name} does not lead", leader=hint)
 
 
 def _hint(engine: RaftNode) -> LeaderHint | None:
@@ -169,7 +169,7 @@ def _hint(engine: RaftNode) -> LeaderHint | None:
     return translation.hint_of(leader, engine.term())
 
 
-def _refusal(node: SimulatedNode, error: Exception) -> Failure:
+def _refusal(node: SimulatedNode, error: Exception) -> RequestError:
     if isinstance(error, NotLeaderError) and node.engine is not None:
         return _not_leading(node.engine)
     failure = translation.failure_of(error)
@@ -178,5 +178,5 @@ def _refusal(node: SimulatedNode, error: Exception) -> Failure:
     return failure
 
 
-def _refused(failure: Failure, address: str) -> FailedAttempt:
+def _refused(failure: RequestError, address: str) -> FailedAttempt:
     return refusal_from_details(details_message(failure), address)

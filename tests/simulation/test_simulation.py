@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Refused, Submission
+from statehouse_server.core.model import Rejected, Submission
 
 from tests.simulation.checker import Violation
 from tests.simulation.known_seeds import known_seeds
@@ -168,11 +168,11 @@ def test_nothing_promised_is_broken_under_faults():
 
 def test_an_answer_stays_what_it_is_until_a_clock_jumps_and_lets_it_expire():
     world, submission = World(draw(0)), Submission(0, 0, b"a transaction")
-    conflict, expired = Refused(Reason.CONFLICT, "no"), Refused(Reason.OP_ID_EXPIRED, "too old")
+    conflict, expired = Rejected(Reason.CONFLICT, "no"), Rejected(Reason.OP_ID_EXPIRED, "too old")
     world.decided("n1", submission, conflict)
     with pytest.raises(Violation, match="within an hour"):
         world.decided("n2", submission, expired)
     world.count("fault: clock jump")
     world.decided("n2", submission, expired)
     with pytest.raises(Violation, match="n1 answered"):
-        world.decided("n2", submission, Refused(Reason.CONFLICT, "another"))
+        world.decided("n2", submission, Rejected(Reason.CONFLICT, "another"))

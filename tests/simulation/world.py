@@ -25,7 +25,7 @@ import pysyncobj.syncobj as library
 from statehouse_cluster.disk import identity, segment
 from statehouse_cluster.snapshots import checkpoint, transfer
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Refused
+from statehouse_server.core.model import Rejected
 
 from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Checker, Violation
@@ -288,7 +288,7 @@ class World:
 
         Or it hears that the answer is no longer kept. That takes an hour: here, a clock that jumps.
         """
-        if isinstance(answer, Refused) and answer.reason == Reason.OP_ID_EXPIRED:
+        if isinstance(answer, Rejected) and answer.reason == Reason.OP_ID_EXPIRED:
             if not self.report.counts["fault: clock jump"]:
                 raise Violation(f"{name} has forgotten an answer within an hour: {answer.message}")
             return

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from statehouse_cluster.startup import StartupError
 from statehouse_server import addresses, daemon
 from statehouse_server.rpc.server import BindError, RpcServer
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 
 def caused_by(error, number):
@@ -27,8 +27,11 @@ def caused_by(error, number):
         (caused_by(StartupError("port"), errno.EADDRINUSE), daemon.EXIT_TRY_LATER),
         (caused_by(StartupError("address"), errno.EADDRNOTAVAIL), daemon.EXIT_TRY_LATER),
         (caused_by(StartupError("address"), errno.EACCES), daemon.EXIT_REFUSED),
-        (StoreRefused(f"IO error: {os.strerror(errno.ENOSPC)}: 000012.log"), daemon.EXIT_TRY_LATER),
-        (StoreRefused("damaged"), daemon.EXIT_REFUSED),
+        (
+            StoreOpenError(f"IO error: {os.strerror(errno.ENOSPC)}: 000012.log"),
+            daemon.EXIT_TRY_LATER,
+        ),
+        (StoreOpenError("damaged"), daemon.EXIT_REFUSED),
     ],
 )
 def test_a_supervisor_is_told_whether_to_try_again(error, code):

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from statehouse_server.core.feature_levels import FEATURE_LEVEL, outdated
-from statehouse_server.core.model import EventBody, Origin, Refused, Submission, Transaction
+from statehouse_server.core.model import EventBody, Origin, Rejected, Submission, Transaction
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -124,10 +124,10 @@ Latest = tuple[int, int, int, int]
 """The last version of a key: version, commit_ts, kind, committed_at_us."""
 
 
-RefusedReceipt = tuple[bytes, Refused]
+RejectedReceipt = tuple[bytes, Rejected]
 """The fingerprint of a refused transaction, and its answer."""
 
-Receipt = int | RefusedReceipt
+Receipt = int | RejectedReceipt
 """The outcome of an op id: its commit_ts, or the refusal."""
 
 
@@ -136,7 +136,7 @@ class Receipts(Struct, frozen=True, array_like=True, gc=False):
 
     committed: dict[int, int]
     """The commit_ts; the event has the rest of the answer."""
-    refused: dict[int, RefusedReceipt]
+    refused: dict[int, RejectedReceipt]
 
     def get(self, sequence: int) -> Receipt | None:
         return self.committed.get(sequence) or self.refused.get(sequence)
@@ -333,7 +333,7 @@ def is_erased(row: bytes) -> bool:
     return bool(row[0] & _ERASED)
 
 
-def record_facts(row: bytes) -> bytes:
+def record_summary(row: bytes) -> bytes:
     """Returns a record's header and digest, as an event tells them, also without its value."""
     if row[0] & (_ERASED | TRIMMED):
         return bytes([row[0] & ~(_ERASED | TRIMMED)]) + row[1:]

@@ -78,7 +78,7 @@ class Denied:
     scope: str
 
 
-class Failure(Exception):
+class RequestError(Exception):
     """A refused request; `message` says what happened, to what, and what to do next."""
 
     def __init__(

@@ -13,7 +13,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_agent = msgspec.msgpack.Decoder(tuple[int, str | None, int, int, int]).decode
 
 
-class AgentFacts(NamedTuple):
+class AgentGeneration(NamedTuple):
     """One life of an agent: from its first write to its removal."""
 
     first_commit_ts: int
@@ -32,7 +32,7 @@ _FORK = Packed(">QQ")
 _LATER_LIFE = b"\xff"
 
 
-def encode_agent(facts: AgentFacts) -> bytes:
+def encode_agent(facts: AgentGeneration) -> bytes:
     if facts.removed_at:
         return _LATER_LIFE + _encode(facts)
     if facts.parent_id is None:
@@ -40,15 +40,15 @@ def encode_agent(facts: AgentFacts) -> bytes:
     return _FORK.pack(facts.first_commit_ts, facts.point) + facts.parent_id.encode()
 
 
-def decode_agent(row: bytes) -> AgentFacts:
+def decode_agent(row: bytes) -> AgentGeneration:
     if row.startswith(_LATER_LIFE):
-        return AgentFacts(*decoded(_decode_agent, row[1:], "agent row"))
+        return AgentGeneration(*decoded(_decode_agent, row[1:], "agent row"))
     if len(row) == 8:
-        return AgentFacts(int.from_bytes(row, "big"))
+        return AgentGeneration(int.from_bytes(row, "big"))
     if len(row) < _FORK.size:
         raise CodecError(f"malformed agent row: {len(row)} bytes")
     first_commit_ts, point = _FORK.unpack_from(row)
     try:
-        return AgentFacts(first_commit_ts, row[_FORK.size :].decode(), point)
+        return AgentGeneration(first_commit_ts, row[_FORK.size :].decode(), point)
     except UnicodeError as error:
         raise CodecError(f"malformed agent row: {error}") from None

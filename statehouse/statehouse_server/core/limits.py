@@ -64,7 +64,7 @@ RETENTION_RULES_MAX: Final = 64
 TRIMMED_OPERATIONS_MAX: Final = 128
 """Operations of past events that one log entry looks at to trim what no rule keeps."""
 
-ENDINGS_MAX: Final = 512
+EXPIRATIONS_MAX: Final = 512
 """Leases and expired values that one command of the leader ends."""
 
 GET_MANY_KEYS_MAX: Final = 1024

@@ -116,7 +116,7 @@ class Transaction(Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[KeyRange, ...] = ()
 
 
-class Ending(Struct, frozen=True, array_like=True, gc=False):
+class Expiration(Struct, frozen=True, array_like=True, gc=False):
     """A value or a lease whose time is over, as a leader sees it."""
 
     key: bytes
@@ -136,7 +136,7 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     """Canonical bytes of a `Transaction`."""
     user: str = ""
     """Who the node knows the client to be; empty: it does not ask."""
-    endings: tuple[Ending, ...] = ()
+    endings: tuple[Expiration, ...] = ()
     """Instead of a transaction; only a leader says so."""
     trims: bool = False
     """Instead of both: the log entry trims history."""
@@ -191,17 +191,17 @@ class Conflict(Struct, frozen=True, array_like=True, gc=False):
     """What the key holds instead of a number, where the reason is NOT_A_NUMBER."""
 
 
-class Refused(Struct, frozen=True, array_like=True, gc=False):
+class Rejected(Struct, frozen=True, array_like=True, gc=False):
     """The answer when nothing was written; `reason` is a core.errors.Reason."""
 
     reason: int
     message: str
     conflicts: tuple[Conflict, ...] = ()
     earliest: int = 0
-    """As in `core.errors.Failure`."""
+    """As in `core.errors.RequestError`."""
 
 
-Answer = Committed | Refused
+Answer = Committed | Rejected
 
 
 class Record(Struct, frozen=True, gc=False):

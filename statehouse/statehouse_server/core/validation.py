@@ -1,6 +1,6 @@
 """Checks names, values, numbers and sizes before a transaction enters the log.
 
-Each check raises `errors.Failure`, which names the field and an exceeded limit. The engine relies
+Each check raises `RequestError`, naming the field and any exceeded limit. The engine relies
 on these checks, and repeats only `shape_fault`, without which it could fail.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from statehouse_server.core import codec, limits, system_records
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import (
     Action,
     Expectation,
@@ -205,7 +205,7 @@ def action_fault(operation: Operation, operations: int) -> str | None:
         return None
     if action not in _ACTIONS:
         return f"has the unknown action {action}"
-    if system_records.is_mark(operation.agent_id, operation.key):
+    if system_records.is_system_record(operation.agent_id, operation.key):
         return "sets a mark, which can only be written"
     if kind == _TOMBSTONE:
         return "deletes, so it can have no ttl and be neither an append, a sum nor a creation"
@@ -243,7 +243,7 @@ def _check_mark(operation: Operation, field: str) -> None:
     if operation.action == Action.RENEW:
         return
     try:
-        mark = system_records.mark_of(
+        mark = system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
         )
     except ValueError as error:
@@ -384,13 +384,13 @@ def _check_number(number: int, least: int, field: str) -> None:
         raise _invalid(f"{field} is {number}; it must lie between {least} and {_U63_MAX}")
 
 
-def _invalid(message: str) -> Failure:
-    return Failure(Reason.INVALID_ARGUMENT, message)
+def _invalid(message: str) -> RequestError:
+    return RequestError(Reason.INVALID_ARGUMENT, message)
 
 
-def _too_large(what: str, limit: str, actual: int) -> Failure:
+def _too_large(what: str, limit: str, actual: int) -> RequestError:
     maximum: int = getattr(limits, limit.upper())
-    return Failure(
+    return RequestError(
         Reason.TOO_LARGE,
         f"{what} is {actual}, above {limit} = {maximum}; make it smaller or split it",
         limit=LimitExceeded(limit, maximum, actual),

@@ -16,7 +16,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.status import StateCopy, StateFile
@@ -64,7 +64,7 @@ async def copy_state(
             copy = making.result()
         except NotEnoughSpaceError as error:
             text = f"{settings.name} cannot make a copy: {error}, or ask another node"
-            raise Failure(Reason.STORAGE_FULL, text) from None
+            raise RequestError(Reason.STORAGE_FULL, text) from None
         yield copy
         for file in copy.files:
             if file.fingerprint in known:
@@ -152,7 +152,7 @@ def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
                 file.seek(offset)
                 piece = file.read(piece_bytes)
         except FileNotFoundError:
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_READY,
                 "the copy was aborted, because it had stalled while an erasure waited for it, or "
                 "the node's disk was about to fill up; copy the state again",

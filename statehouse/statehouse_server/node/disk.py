@@ -12,7 +12,7 @@ from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse_server.core import codec, limits, system_records
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Action, Kind
 from statehouse_server.node.monitoring.counters import Histogram
 from statehouse_server.storage.files.directory import TemporaryDirectory
@@ -50,7 +50,7 @@ class NodeFiles:
     directory: the data directory; None: a temporary one, removed by `close`.
     now_us: UTC microseconds, used to stamp commits while this node leads.
     reserve_bytes: the disk space to keep free; 0: the default for this disk.
-    Raises IdentityError, StoreRefused or OSError.
+    Raises IdentityError, StoreOpenError or OSError.
     """
 
     def __init__(
@@ -117,14 +117,14 @@ class Shortage(NamedTuple):
     successor: str
     """A member with room, if writes can go on when it leads; else empty."""
 
-    def refusal(self) -> Failure:
+    def refusal(self) -> RequestError:
         """The answer to a write."""
         where = f"too little is free on the data disks of {', '.join(self.names)}"
         if self.successor:
-            return Failure(
+            return RequestError(
                 Reason.NO_LEADER, f"{where}; {self.successor} is asked to lead instead: try again"
             )
-        return Failure(
+        return RequestError(
             Reason.STORAGE_FULL,
             f"writes are refused, reads go on: {where}; free space there (disk_reserve_mib tells "
             "how much)",

@@ -18,7 +18,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
 from statehouse_server.node.checkpoint import (
@@ -92,7 +92,7 @@ class Erasing:
             forgotten_index = self._forgotten_index
             try:
                 await self._node.commit(_NOTHING)
-            except Failure:
+            except RequestError:
                 await asyncio.sleep(_PAUSE_S)
             else:
                 self._stepped_index = forgotten_index

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.timers import LeaseRow, decode_lease
-from statehouse_server.core.errors import Failure
-from statehouse_server.core.model import Ending, Submission
+from statehouse_server.core.errors import RequestError
+from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.node.waiting import start_work
 
 if TYPE_CHECKING:
@@ -68,10 +68,10 @@ class LeaseClock:
             self._due = list(self._held.values())
             heapq.heapify(self._due)
 
-    def ended(self, view: StateView, now_s: float) -> list[Ending]:
+    def ended(self, view: StateView, now_s: float) -> list[Expiration]:
         """Returns the leases that are over, at most as many as one command ends."""
-        endings: list[Ending] = []
-        while self._due and self._due[0][0] <= now_s and len(endings) < limits.ENDINGS_MAX:
+        endings: list[Expiration] = []
+        while self._due and self._due[0][0] <= now_s and len(endings) < limits.EXPIRATIONS_MAX:
             entry = heapq.heappop(self._due)
             _, key, renewed_at = entry
             if self._held.get(key) != entry:
@@ -79,7 +79,7 @@ class LeaseClock:
             del self._held[key]
             lease = view.timers.lease(key)
             if lease is not None and lease.renewed_at == renewed_at:
-                endings.append(Ending(key, renewed_at))
+                endings.append(Expiration(key, renewed_at))
         for ending in endings:
             # The command may not get through.
             self._add(now_s + _STALL_S, ending.key, ending.number)
@@ -90,11 +90,11 @@ class LeaseClock:
         return min(_LOOK_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _LOOK_S
 
 
-def expired(view: StateView, now_us: int) -> list[Ending]:
+def expired(view: StateView, now_us: int) -> list[Expiration]:
     """Returns the values that are due by the wall clock, at most as many as one command ends."""
-    endings: list[Ending] = []
+    endings: list[Expiration] = []
     for ending in view.timers.expiries():
-        if ending.number > now_us or len(endings) == limits.ENDINGS_MAX:
+        if ending.number > now_us or len(endings) == limits.EXPIRATIONS_MAX:
             break
         endings.append(ending)
     return endings
@@ -235,7 +235,7 @@ class Endings:
                 values = expired(view, self._store.now_us())
             if values and not self._clock_fault():
                 # Leases first: somebody may wait for them.
-                endings = (endings + values)[: limits.ENDINGS_MAX]
+                endings = (endings + values)[: limits.EXPIRATIONS_MAX]
             rest_s = 0.0 if endings and await self._end(endings) else leases.rest_s(now_s)
             awake_until_s = self._loop.time() + rest_s
             await asyncio.sleep(rest_s)
@@ -248,9 +248,9 @@ class Endings:
             if number % _LOADED_AT_ONCE == 0:
                 await asyncio.sleep(0)
 
-    async def _end(self, endings: list[Ending]) -> bool:
+    async def _end(self, endings: list[Expiration]) -> bool:
         try:
             await self._node.commit(Submission(0, 0, b"", endings=tuple(endings)))
-        except Failure:
+        except RequestError:
             return False
         return True

@@ -15,7 +15,7 @@ from statehouse_cluster.interfaces import NotLeaderError
 
 from statehouse_server import status as lifecycle
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 from statehouse_server.node import translation
 from statehouse_server.node.checkpoint import copy_state
@@ -186,7 +186,7 @@ class Node:
     def submit(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
         try:
             self._require_writable(commits)
-        except Failure as failure:
+        except RequestError as failure:
             if len(commits) > 1:
                 # While a disk is full, some may pass without the others.
                 for one in commits:
@@ -337,13 +337,13 @@ class Node:
                 await self._notifier.wait_until(lambda: self._other_leader() is not None)
         leader = self._other_leader()
         if leader is None:
-            raise Failure(
+            raise RequestError(
                 Reason.OUTCOME_UNKNOWN,
                 f"leadership was offered to {target.name}, but no new leader is known yet; "
                 "look at the status",
             )
         if name and leader.name != name:
-            raise Failure(
+            raise RequestError(
                 Reason.MEMBERSHIP_REFUSED,
                 f"{name} was asked to lead, but {leader.name} was elected; to try again, ask "
                 f"{leader.name}",
@@ -399,11 +399,13 @@ class Node:
             return translation.phase_refusal(self.phase, self._settings.name)
         return self._not_leading(f"{self._settings.name} does not lead")
 
-    def _not_leading(self, cause: str) -> Failure:
+    def _not_leading(self, cause: str) -> RequestError:
         leader = self.leader()
         if leader is None or leader.name == self._settings.name:
-            return Failure(Reason.NO_LEADER, f"{cause} and knows no leader: are most nodes up?")
-        return Failure(
+            return RequestError(
+                Reason.NO_LEADER, f"{cause} and knows no leader: are most nodes up?"
+            )
+        return RequestError(
             Reason.NOT_LEADER,
             f"{cause}; ask {leader.name} at {leader.address or 'an unknown address'}",
             leader=leader,

@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
 
@@ -93,7 +93,7 @@ class Retention:
         began_s = loop.time()
         try:
             await self._node.commit(_TRIM)
-        except Failure:
+        except RequestError:
             await asyncio.sleep(_LOOK_S)
             return
         with self._store.view() as view:

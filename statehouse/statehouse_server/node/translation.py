@@ -13,8 +13,8 @@ from statehouse_cluster.interfaces import (
     Role,
 )
 
-from statehouse_server.core.errors import Failure, LeaderHint, Reason
-from statehouse_server.core.model import Committed, Refused
+from statehouse_server.core.errors import LeaderHint, Reason, RequestError
+from statehouse_server.core.model import Committed, Rejected
 from statehouse_server.status import AddStep, Event, MemberFacts, NodeStatus, Phase
 
 if TYPE_CHECKING:
@@ -55,11 +55,11 @@ _PHASE_REFUSALS = {
 }
 
 
-def failure_of(error: Exception) -> Failure | None:
+def failure_of(error: Exception) -> RequestError | None:
     """The failure for an error of consensus; None for NotLeaderError and for unexpected errors."""
     for kind, (reason, text) in _REASONS.items():
         if isinstance(error, kind):
-            return Failure(reason, str(error) or text)
+            return RequestError(reason, str(error) or text)
     return None
 
 
@@ -103,21 +103,21 @@ def add_step(progress: AddProgress) -> AddStep:
     )
 
 
-def upgrade_needed(status: Status, level: int) -> Failure:
+def upgrade_needed(status: Status, level: int) -> RequestError:
     """Why a call that needs this feature level must wait, with the members that are behind."""
     behind = ", ".join(member.member.name for member in status.members if member.level < level)
     remedy = f"run a newer release on {behind}" if behind else "it is being raised; try again"
-    return Failure(
+    return RequestError(
         Reason.UPGRADE_NEEDED,
         f"this needs feature level {level}, and the cluster has {status.level}; nothing was "
         f"written: {remedy}",
     )
 
 
-def phase_refusal(phase: Phase, name: str) -> Failure:
+def phase_refusal(phase: Phase, name: str) -> RequestError:
     """Why the node of this name answers no calls in this phase."""
     reason, text = _PHASE_REFUSALS[phase]
-    return Failure(reason, f"{name} {text}")
+    return RequestError(reason, f"{name} {text}")
 
 
 def known_self(status: Status) -> Member | None:
@@ -165,8 +165,8 @@ def answer_of(result: object) -> Committed | Exception:
     """What a client is told of the result of its transaction."""
     if isinstance(result, Committed):
         return result
-    if isinstance(result, Refused):
-        return Failure(
+    if isinstance(result, Rejected):
+        return RequestError(
             Reason(result.reason),
             result.message,
             conflicts=result.conflicts,

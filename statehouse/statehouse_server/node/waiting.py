@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING, TypeVar
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -148,9 +148,9 @@ class CommitsUnderWay:
         # Clients that have just got their answers are about to send the next commits.
         return self.count > self._steps or time.monotonic() < self._ended_at_s + _MOMENT_S
 
-    def overload(self) -> Failure:
+    def overload(self) -> RequestError:
         """The refusal of a commit that was not added."""
-        refusal = Failure(
+        refusal = RequestError(
             Reason.OVERLOADED,
             f"{self.count} transactions of {self.size_bytes} bytes are waiting already; nothing "
             "was written: try again",

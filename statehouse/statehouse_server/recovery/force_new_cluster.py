@@ -34,7 +34,7 @@ from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import majority
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
-from statehouse_server.core.model import Ending, Metadata, Origin, Submission, Transaction
+from statehouse_server.core.model import Expiration, Metadata, Origin, Submission, Transaction
 from statehouse_server.core.validation import check_transaction
 from statehouse_server.node.disk import reserve_bytes_of
 from statehouse_server.storage import state_store
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from statehouse_server.core.codec import Head
     from statehouse_server.core.model import Answer
-    from statehouse_server.core.system_records import Mark
+    from statehouse_server.core.system_records import SystemRecord
 
 _PROBE_S: Final = 1.0
 _PARTS: Final = ("journal", "state")
@@ -99,7 +99,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     """What a stopped member's directory holds; nothing in it is changed.
 
     without_log: as if the log ended with the state.
-    Raises RecoveryRefused, IdentityError, StoreRefused, JournalCorruptError or OSError.
+    Raises RecoveryRefused, IdentityError, StoreOpenError, JournalCorruptError or OSError.
     """
     with _locked(source) as identity, tempfile.TemporaryDirectory() as folder:
         scratch = Path(folder)
@@ -252,9 +252,9 @@ def take_over(
     epoch = max(store.origin.epoch + 1, after_epoch + 1, store.now_us() // 1000)
     origin = Origin(epoch, cluster_id, store.head.commit_ts)
     with store.view() as view:
-        leases = [Ending(key, lease.renewed_at) for key, lease in view.timers.leases()]
-    for start in range(0, len(leases), limits.ENDINGS_MAX):
-        endings = tuple(leases[start : start + limits.ENDINGS_MAX])
+        leases = [Expiration(key, lease.renewed_at) for key, lease in view.timers.leases()]
+    for start in range(0, len(leases), limits.EXPIRATIONS_MAX):
+        endings = tuple(leases[start : start + limits.EXPIRATIONS_MAX])
         append(store, codec.encode_submission(Submission(0, 0, b"", endings=endings)))
     store.set_origin(origin)
     journal.reset(*store.position())
@@ -268,12 +268,12 @@ def append(store: state_store.StateStore, *commands: bytes) -> Sequence[Answer]:
     return answers
 
 
-def commit_mark(
-    store: state_store.StateStore, namespace: str, agent_id: str, mark: Mark, reason: str
+def commit_system_record(
+    store: state_store.StateStore, namespace: str, agent_id: str, mark: SystemRecord, reason: str
 ) -> Answer:
     """Commits a mark as a restore does, which no client has asked for.
 
-    Raises Failure for what nobody could have set.
+    Raises RequestError for what nobody could have set.
     """
     operation = system_records.operation_of(namespace, agent_id, mark)
     metadata = Metadata("statehoused restore", reason)

@@ -8,10 +8,14 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from statehouse_server.core.errors import Failure, Reason
-from statehouse_server.core.model import Refused
-from statehouse_server.core.system_records import Erasure, Mark, Removal
-from statehouse_server.recovery.force_new_cluster import RecoveryRefused, append, commit_mark
+from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.model import Rejected
+from statehouse_server.core.system_records import Erasure, Removal, SystemRecord
+from statehouse_server.recovery.force_new_cluster import (
+    RecoveryRefused,
+    append,
+    commit_system_record,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -93,12 +97,12 @@ def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
             _commit(store, erasure, Removal())
 
 
-def _commit(store: StateStore, erasure: PastErasure, mark: Mark) -> None:
+def _commit(store: StateStore, erasure: PastErasure, mark: SystemRecord) -> None:
     try:
-        answer = commit_mark(store, erasure.namespace, erasure.agent, mark, erasure.reason)
-    except Failure as error:
+        answer = commit_system_record(store, erasure.namespace, erasure.agent, mark, erasure.reason)
+    except RequestError as error:
         raise _refused(erasure, str(error)) from None
-    if isinstance(answer, Refused) and answer.reason != Reason.AGENT_NOT_FOUND:
+    if isinstance(answer, Rejected) and answer.reason != Reason.AGENT_NOT_FOUND:
         raise _refused(erasure, answer.message)
 
 

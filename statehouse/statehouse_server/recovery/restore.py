@@ -11,10 +11,10 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
 from statehouse_server.core.codec import STORE_FORMAT
-from statehouse_server.core.model import Refused
+from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.force_new_cluster import (
     RecoveryRefused,
-    commit_mark,
+    commit_system_record,
     found,
     take_over,
 )
@@ -54,7 +54,7 @@ def restore(
     at: the last commit to restore, or the time up to which; None: all of them.
     erasures: done again where the restored history does not have them.
     after_epoch: see `take_over`. warn: is called if the backup is labelled as stale.
-    Raises BackupRefused, RecoveryRefused, StoreRefused or OSError; `target` is removed then.
+    Raises BackupRefused, RecoveryRefused, StoreOpenError or OSError; `target` is removed then.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
@@ -69,8 +69,10 @@ def restore(
             take_over(journal, store, member, reader.manifest.cluster_id, after_epoch)
             for namespace, rule in rules:
                 # `verify` takes nothing for trimmed that no rule was for.
-                answer = commit_mark(store, namespace, "", rule, "it had trimmed what was restored")
-                if isinstance(answer, Refused):
+                answer = commit_system_record(
+                    store, namespace, "", rule, "it had trimmed what was restored"
+                )
+                if isinstance(answer, Rejected):
                     raise RecoveryRefused(f"a retention rule cannot be recorded: {answer.message}")
             erase_again(store, erasures)
             journal.reset(*store.position())

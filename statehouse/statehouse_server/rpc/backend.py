@@ -51,7 +51,7 @@ class Backend(Protocol):
     """The node as its services see it.
 
     All methods run on the event loop and never block it. They refuse a call by raising
-    `core.errors.Failure`; any other exception is a bug.
+    `core.errors.RequestError`; any other exception is a bug.
     """
 
     def submit(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:

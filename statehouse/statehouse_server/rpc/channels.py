@@ -1,6 +1,6 @@
 """Calls the native services of other nodes.
 
-A refusal raises the `Failure` that the other node sent. A broken or stalled connection raises
+A refusal raises the `RequestError` that the other node sent. A broken or stalled connection raises
 OUTCOME_UNKNOWN: the other node may have carried out the call.
 """
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 import grpc
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.wire import status_codes
 
 if TYPE_CHECKING:
@@ -168,12 +168,14 @@ def _failures(address: str) -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise Failure(Reason.OUTCOME_UNKNOWN, f"node at {address} did not answer in time") from None
+        raise RequestError(
+            Reason.OUTCOME_UNKNOWN, f"node at {address} did not answer in time"
+        ) from None
     except grpc.aio.AioRpcError as error:
         raise _failure(error, address) from None
 
 
-def _failure(error: grpc.aio.AioRpcError, address: str) -> Failure:
+def _failure(error: grpc.aio.AioRpcError, address: str) -> RequestError:
     metadata = cast("Iterable[tuple[str, str | bytes]]", error.trailing_metadata() or ())
     details = next((value for name, value in metadata if name == status_codes.DETAILS_KEY), None)
     text = error.details() or ""
@@ -182,6 +184,6 @@ def _failure(error: grpc.aio.AioRpcError, address: str) -> Failure:
     )
     if failure is not None:
         return failure
-    return Failure(
+    return RequestError(
         Reason.OUTCOME_UNKNOWN, f"node at {address} did not answer: {error.code().name} {text}"
     )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from statehouse_proto.services import CLUSTER_SERVICE, HISTORY_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2
 
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
 from statehouse_server.status import Phase
 
@@ -138,7 +138,7 @@ class DivergenceCheck:
     async def _ask_all(self, others: list[MemberFacts], cluster_id: str) -> list[PeerChain]:
         try:
             view = await self._backend.view(stale=True)
-        except Failure:
+        except RequestError:
             return []
         try:
             requests = [self._ask(member, cluster_id, view) for member in others]
@@ -164,7 +164,7 @@ class DivergenceCheck:
                 chain_hash = resolved.chain_hash
                 if commit_ts > view.commit_ts:
                     return None  # Trimmed there.
-        except Failure:
+        except RequestError:
             return None
         if view.hashed_from(commit_ts) != commit_ts:
             return None  # Trimmed here.

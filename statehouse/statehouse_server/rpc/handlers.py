@@ -1,6 +1,6 @@
 """Wraps service methods as gRPC handlers: parsing, deadlines, errors, encoding.
 
-A service method takes a request and returns a response, or raises `Failure`. Invalid bytes become
+A service method returns a response or raises `RequestError`. Invalid bytes become
 INVALID_ARGUMENT; a bug becomes INTERNAL with an id that the log explains.
 """
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import grpc
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.backpressure.calls import only_request
@@ -186,7 +186,7 @@ class Handlers:
         counts = self._counts.of_method(method.path)
         return grpc.stream_stream_rpc_method_handler(counted(counts, handle))
 
-    async def _delay(self, failure: Failure) -> None:
+    async def _delay(self, failure: RequestError) -> None:
         """Holds back a refusal by a quota until something is left.
 
         A refusal costs nearly as much as an answer, so a client that does not wait harms others.
@@ -244,9 +244,9 @@ def counted(
 
 def failure_of(
     method: Method, error: Exception, late: Reason = Reason.DEADLINE_EXCEEDED
-) -> Failure:
+) -> RequestError:
     """The failure to report for an exception; logs bugs."""
-    if isinstance(error, Failure):
+    if isinstance(error, RequestError):
         # Its traceback holds the caller's frame, which holds it: a cycle that keeps the request.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
@@ -258,7 +258,7 @@ def _encoded(method: Method, message: Message | bytes) -> bytes:
     """Encodes a message; refuses one that gRPC would not send."""
     encoded = message if isinstance(message, bytes) else message.SerializeToString()
     if len(encoded) > limits.MESSAGE_BYTES_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"{method.name}: one row of the response takes {len(encoded)} bytes, above "
             f"message_bytes_max = {limits.MESSAGE_BYTES_MAX}; ask for less detail",
@@ -272,7 +272,7 @@ def _time_left_s(context: Context) -> float:
     return _CALL_TIME_S_MAX if left is None else min(left, _CALL_TIME_S_MAX)
 
 
-async def refuse(context: Context, failure: Failure, prefix: str = "") -> NoReturn:
+async def refuse(context: Context, failure: RequestError, prefix: str = "") -> NoReturn:
     """Ends the call with the failure's code and details."""
     await context.abort(
         status_codes.CODES[failure.reason],
@@ -282,18 +282,18 @@ async def refuse(context: Context, failure: Failure, prefix: str = "") -> NoRetu
     raise RuntimeError("grpc's abort returned")
 
 
-def _too_late(method: Method, reason: Reason) -> Failure:
+def _too_late(method: Method, reason: Reason) -> RequestError:
     if reason is Reason.OUTCOME_UNKNOWN:
         text = "no outcome in time; it may or may not be committed: repeat it with the same op id"
     else:
         text = "not answered in time; nothing was changed: try again"
-    return Failure(reason, f"{method.name}: {text}")
+    return RequestError(reason, f"{method.name}: {text}")
 
 
-def _bug(method: Method, error: Exception) -> Failure:
+def _bug(method: Method, error: Exception) -> RequestError:
     fault_id = secrets.token_hex(8)
     _log.error("Call failed by a fault", cause=error, method=method.path, fault_id=fault_id)
-    return Failure(
+    return RequestError(
         Reason.INTERNAL,
         f"{method.name}: an internal error; the log of this node explains fault_id={fault_id}",
     )

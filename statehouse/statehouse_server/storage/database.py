@@ -7,7 +7,7 @@ synced files, so a log whose sync had failed harms nobody. All tables are flushe
 (atomic_flush), so that none is ahead of another. directory.py refuses a state that is too early.
 Paranoid checks and checksums stay on: damage is an error, never wrong data.
 
-rocksdict raises bare Exceptions; they become StoreFailed, or StoreRefused at open. Its convenient
+rocksdict raises bare Exceptions; they become StoreFailedError or StoreOpenError. Its convenient
 iterators end silently on an error, so a raw iterator continues where they end, and its status is
 checked. The handles of tables must be dropped before the database; `release` does that.
 """
@@ -35,7 +35,7 @@ from rocksdict import (
 from statehouse_server.core.keys import Table
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse_server.storage import options
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -87,7 +87,7 @@ class Database:
         add_tables: bool = False,
         reserve_bytes: int = DISK_RESERVE_BYTES_MIN,
     ) -> None:
-        """Opens or creates the database in `path`. Raises StoreRefused.
+        """Opens or creates the database in `path`. Raises StoreOpenError.
 
         read_only: changes no file, not even leftovers that RocksDB would remove, and opens the META
         and EVENTS tables only, which all formats have. add_tables: creates those that an earlier
@@ -106,13 +106,13 @@ class Database:
             self._tables = [self._db.get_column_family(t.name) for t in tables]
             self._handles = [self._db.get_column_family_handle(t.name) for t in tables]
         except Exception as error:
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"the database in {path} cannot be opened: {error}; {_opening_advice(path, error)}"
             ) from error
         self._users = 1
         self._users_lock = Lock()
         self._on_close: Callable[[], None] | None = None
-        self._on_failure: Callable[[StoreFailed], None] | None = None
+        self._on_failure: Callable[[StoreFailedError], None] | None = None
 
     # -- Lifecycle
 
@@ -120,7 +120,7 @@ class Database:
         """Adds a user, who will release it."""
         with self._users_lock:
             if self._users == 0:
-                raise StoreFailed(f"the database in {self.path} is closed")
+                raise StoreFailedError(f"the database in {self.path} is closed")
             self._users += 1
 
     def release(self) -> None:
@@ -139,7 +139,7 @@ class Database:
         """Sets a function to call after the database has closed."""
         self._on_close = call
 
-    def on_failure(self, call: Callable[[StoreFailed], None]) -> None:
+    def on_failure(self, call: Callable[[StoreFailedError], None]) -> None:
         """Sets a function to call with each failure before it is raised, on the same thread."""
         self._on_failure = call
 
@@ -381,8 +381,8 @@ class Database:
             rows.seek(key)
         return rows
 
-    def _failed(self, what: str, error: Exception) -> StoreFailed:
-        failure = StoreFailed(
+    def _failed(self, what: str, error: Exception) -> StoreFailedError:
+        failure = StoreFailedError(
             f"cannot {what} the database in {self.path}: {error}; this node stops. "
             f"{_failing_advice(error)}"
         )

@@ -11,10 +11,10 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, limits
-from statehouse_server.core.apply.retention.watermarks import fold_at, trimmed_record
+from statehouse_server.core.apply.retention.watermarks import compacted_range_at, trimmed_record
 from statehouse_server.core.keys import Table, latest_key, record_suffix
 from statehouse_server.core.model import Kind
-from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, RowLost
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -63,9 +63,9 @@ def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> byt
         return _DELETED
     row = rows.get(_RECORDS, key_of_record(operation, commit_ts))
     if row is None:
-        if fold_at(rows, commit_ts) is not None:
+        if compacted_range_at(rows, commit_ts) is not None:
             return _TRIMMED
-        raise RowLost(
+        raise MissingRowError(
             f"version {operation.version} of key {operation.key!r} is not in the database"
         )
     return row

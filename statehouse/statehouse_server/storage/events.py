@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
-    decode_fold,
-    fold_at,
-    is_fold,
-    reach_of,
+    compacted_range_at,
+    decode_compacted_range,
+    is_compacted_range,
+    watermark_of,
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, namespace_key, number_of, run_key, u64
 from statehouse_server.core.model import Event
 from statehouse_server.storage.event_values import salt_of, value_of, with_values
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from statehouse_server.core.model import EventBody, EventOperationRow
     from statehouse_server.storage.event_values import Match
-    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
     from statehouse_server.storage.table_rows import Row, Rows
 
 
@@ -58,7 +58,7 @@ class Scope:
     agents: dict[str, int] | None = None
     """The agents, each with the last commit_ts that counts; None: all."""
     prefix: str = ""
-    other_lives: tuple[tuple[str, int, int], ...] = ()
+    other_generations: tuple[tuple[str, int, int], ...] = ()
     """Agents with earlier lives that do not count: those after one commit_ts, up to another."""
     later_erasures: Collection[int] = ()
     """The commits in which ancestors erased values after the fork left them."""
@@ -66,11 +66,11 @@ class Scope:
     def reach(self, rows: Rows) -> int:
         """The last event in scope that is missing, or misses a value."""
         if self.namespace is None:
-            return reach_of(rows, EVERYTHING).events
+            return watermark_of(rows, EVERYTHING).events
         if self.agents is None:
-            return reach_of(rows, namespace_key(self.namespace)).events
+            return watermark_of(rows, namespace_key(self.namespace)).events
         reaches = [
-            min(reach_of(rows, agent_key(self.namespace, agent_id)).events, through)
+            min(watermark_of(rows, agent_key(self.namespace, agent_id)).events, through)
             for agent_id, through in self.agents.items()
         ]
         return max(reaches, default=0)
@@ -93,7 +93,7 @@ class Scope:
                 for row in rows
                 if through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace
             ]
-            if self.other_lives:
+            if self.other_generations:
                 rows = [row for row in rows if not self._is_of_other_life(row, body.commit_ts)]
         elif not self.everything:
             rows = [
@@ -106,20 +106,20 @@ class Scope:
             rows = [
                 row
                 for row in rows
-                if row.key.startswith(self.prefix) or row.key in system_records.FOR_EVER
+                if row.key.startswith(self.prefix) or row.key in system_records.NEVER_TRIMMED
             ]
         return rows
 
     def _is_of_other_life(self, row: EventOperationRow, commit_ts: int) -> bool:
         return any(
             row.agent_id == agent_id and after < commit_ts <= through
-            for agent_id, after, through in self.other_lives
+            for agent_id, after, through in self.other_generations
         )
 
     def chooser(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
         """Returns a function like `operations` that is faster for events with a single write."""
         choose, namespace = self.operations, self.namespace
-        if self.agents is None or self.prefix or self.other_lives:
+        if self.agents is None or self.prefix or self.other_generations:
             return choose
         through, later_erasures = self.agents.get, self.later_erasures
 
@@ -145,7 +145,7 @@ class Events:
     # -- One event
 
     def row(self, commit_ts: int) -> bytes:
-        """Reads the row of an event, or of events folded up to it; RowLost if it is missing."""
+        """Reads the row of an event, or of events folded up to it."""
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
         if row is None:
             raise lost(commit_ts)
@@ -161,7 +161,7 @@ class Events:
         Of a trimmed event only `trimmed_from` is left, and a time close to its own.
         """
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if row is None or is_fold(row):
+        if row is None or is_compacted_range(row):
             return trimmed_event(self._rows, commit_ts)
         body = codec.decode_event(row)
         return Event(body, body.operations, (OMITTED,) * len(body.operations), row[:HASH_BYTES])
@@ -172,23 +172,27 @@ class Events:
 
     # -- Many
 
-    def scope(self, namespace: str | None, levels: Sequence[Level], prefix: str) -> Scope:
+    def scope(self, namespace: str | None, levels: Sequence[LineageSegment], prefix: str) -> Scope:
         """The scope of an agent by its levels; without them, a namespace or everything."""
         if not levels:
             if self._lineage.erasures:
-                raise Failure(Reason.OVERLOADED, "values are being erased; try again in a moment")
+                raise RequestError(
+                    Reason.OVERLOADED, "values are being erased; try again in a moment"
+                )
             return Scope(namespace, None, prefix)
         # An agent that was removed may go on as a fork of its own fork: then it has two levels.
         agents: dict[str, int] = {}
         since: dict[str, int] = {}
-        other_lives = []
+        other_generations = []
         for level in levels:
             if level.agent_id in agents:
-                other_lives.append((level.agent_id, level.through, since[level.agent_id]))
+                other_generations.append((level.agent_id, level.through, since[level.agent_id]))
             agents.setdefault(level.agent_id, level.through)
             since[level.agent_id] = level.since
-        other_lives += [(one, 0, removed_at) for one, removed_at in since.items() if removed_at]
-        return Scope(namespace, agents, prefix, tuple(other_lives))
+        other_generations += [
+            (one, 0, removed_at) for one, removed_at in since.items() if removed_at
+        ]
+        return Scope(namespace, agents, prefix, tuple(other_generations))
 
     def select(
         self,
@@ -203,7 +207,7 @@ class Events:
 
         read_ahead: how many events to read at once. It yields None after each such batch: at that
         moment no event is read ahead. complete: the range in which nothing may be missing, or
-        Failure is raised; None: what was trimmed is left out.
+        RequestError is raised; None: what was trimmed is left out.
         """
         found = self._matches(walk, scope)
         for run in with_values(self._rows, found, read_ahead):
@@ -229,7 +233,7 @@ class Events:
             return
         # Trimming leaves out events: of a few, it is quickly seen whether all are there.
         is_short = last - first < _FEW_COMMITS
-        if not is_short or any(is_fold(row) for _, row in self.linked(first, last)):
+        if not is_short or any(is_compacted_range(row) for _, row in self.linked(first, last)):
             raise trimmed_events(reach + 1)
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
             raise trimmed_events(reach + 1)
@@ -247,13 +251,13 @@ class Events:
                 yield None
 
     def every(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
-        """Yields the rows of the events from first to last, inclusive; RowLost if one is lost.
+        """Yields the rows of the events from first to last, inclusive.
 
         Leaves out those that were trimmed.
         """
         walk = self._backward(first, last) if newest_first else self.linked(first, last)
         for _, row in walk:
-            if not is_fold(row):
+            if not is_compacted_range(row):
                 yield row
 
     def linked(self, first: int, last: int) -> Iterator[Row]:
@@ -280,7 +284,7 @@ class Events:
         raise lost(expected)
 
     def _backward(self, first: int, last: int) -> Iterator[Row]:
-        fold = fold_at(self._rows, last) if last else None
+        fold = compacted_range_at(self._rows, last) if last else None
         expected = last if fold is None else fold.first - 1
         for key, row in self._rows.backward(Table.EVENTS, u64(expected), b""):
             if expected < first:
@@ -288,12 +292,14 @@ class Events:
             if key != u64(expected):
                 raise lost(expected)
             yield key, row
-            expected = (decode_fold(key, row).first if is_fold(row) else expected) - 1
+            expected = (
+                decode_compacted_range(key, row).first if is_compacted_range(row) else expected
+            ) - 1
         if expected >= first:
             raise lost(expected)
 
     def walk_agent(
-        self, levels: Sequence[Level], first: int, last: int, newest_first: bool = False
+        self, levels: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
     ) -> Iterator[bytes]:
         """Yields the rows of the events that write to an agent, its ancestors' first.
 
@@ -320,7 +326,7 @@ class Events:
 
     def walk_fork(
         self,
-        levels: Sequence[Level],
+        levels: Sequence[LineageSegment],
         erasures: Collection[int],
         first: int,
         last: int,
@@ -338,7 +344,7 @@ class Events:
         yield from self.walk_agent(levels, first, last, newest_first)
 
     def of_agent(
-        self, levels: Sequence[Level], first: int, last: int, newest_first: bool = False
+        self, levels: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
     ) -> Iterator[int]:
         """Yields the commit_ts of the events that write to an agent with these levels."""
         for level in levels if newest_first else reversed(levels):
@@ -394,9 +400,9 @@ class Events:
                 continue
             gap = _NO_GAP
             if before != commit_ts - 1:
-                fold = fold_at(self._rows, commit_ts)
+                fold = compacted_range_at(self._rows, commit_ts)
                 previous = fold.previous_hash if fold else self.hash_at(commit_ts - 1)
-                fold = fold_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
+                fold = compacted_range_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
                 gap = (fold.first, fold.previous_hash) if fold else _NO_GAP
             salts = [salt_of(self._rows, one, commit_ts) for one in operations]
             proof = previous, row[HASH_BYTES:], salts
@@ -407,7 +413,7 @@ class Events:
 def _next_after(key: bytes, row: bytes, expected: int) -> int:
     """Returns the event that must follow a row, which must have or cover the expected one."""
     if key != u64(expected):
-        fold = decode_fold(key, row) if is_fold(row) else None
+        fold = decode_compacted_range(key, row) if is_compacted_range(row) else None
         if fold is None or fold.first > expected:
             raise lost(expected)
         expected = fold.last

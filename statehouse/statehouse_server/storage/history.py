@@ -16,7 +16,7 @@ from msgspec import structs
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.keys import agent_key, terminated
 from statehouse_server.core.model import Context, Expectation, Kind, ReadRow, Record
 from statehouse_server.core.query_results import (
@@ -27,7 +27,7 @@ from statehouse_server.core.query_results import (
     VersionRow,
 )
 from statehouse_server.storage.mvcc.erased_events import masked_event
-from statehouse_server.storage.mvcc.prefix_scan import Stretch, side_by_side
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan, side_by_side
 from statehouse_server.storage.mvcc.records import masked
 from statehouse_server.storage.provenance import CauseSearch, FieldOrigins, merge_source
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
         Precondition,
     )
     from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
     from statehouse_server.storage.mvcc.records import Place, Records
     from statehouse_server.storage.provenance import Cause
 
@@ -86,15 +86,15 @@ class History:
         first: int,
         last: int,
         newest_first: bool,
-        life_at: int,
+        generation_at: int,
     ) -> Iterator[VersionRow]:
-        """Yields the versions from first to last, inclusive, of the agent's life at `life_at`."""
-        levels = self._lineage.last_levels(namespace, agent_id, life_at)
+        """Yields the versions from first to last, inclusive, as of `generation_at`."""
+        levels = self._lineage.last_levels(namespace, agent_id, generation_at)
         for record, writer in self._made(levels, key, first, last, newest_first):
             yield self._version_row(record, writer)
 
     def _made(
-        self, levels: list[Level], key: str, first: int, last: int, newest_first: bool
+        self, levels: list[LineageSegment], key: str, first: int, last: int, newest_first: bool
     ) -> Iterator[tuple[Record, str]]:
         """Yields those versions, each with the agent that it was written to."""
         for level in levels if newest_first else reversed(levels):
@@ -128,7 +128,7 @@ class History:
         self, namespace: str, agent_id: str, prefix: str, at: int, fields: bool
     ) -> Iterator[KeyBlame | None]:
         """Yields each live key with the commit that set it, and those that set its fields."""
-        for found in self._records.live(namespace, agent_id, Stretch(prefix), at):
+        for found in self._records.live(namespace, agent_id, PrefixScan(prefix), at):
             if found is None:
                 yield None
                 continue
@@ -148,7 +148,7 @@ class History:
         return next(one.agent_id for one in levels if row_prefix.startswith(one.agent))
 
     def _find_origins(
-        self, origins: FieldOrigins[_Setter], levels: list[Level], newest: Record
+        self, origins: FieldOrigins[_Setter], levels: list[LineageSegment], newest: Record
     ) -> Iterator[None]:
         """Compares older versions of a key until the origin of each field is known."""
         if origins.complete:
@@ -234,14 +234,14 @@ class History:
         """Yields the versions that the transaction had read."""
         for precondition in event.body.preconditions:
             names = _names(precondition)
-            if precondition.expectation != _VERSION or system_records.is_mark(*names[1:]):
+            if precondition.expectation != _VERSION or system_records.is_system_record(*names[1:]):
                 continue
             commit_ts = 0
             if precondition.number:
                 commit_ts = self._read_at(names, precondition.number, event.commit_ts - 1)
             yield ReadRow(*names, precondition.number, commit_ts)
         for one in event.body.ranges:
-            with suppress(Failure):  # What was read then is no longer kept.
+            with suppress(RequestError):  # What was read then is no longer kept.
                 yield from islice(self._read_within(one), _RANGE_KEYS_MAX)
 
     def _read_at(self, names: _Names, version: int, at: int) -> int:
@@ -259,7 +259,7 @@ class History:
         """Yields the versions that a list had found."""
         if self._lineage.life(agent_key(one.namespace, one.agent_id), one.commit_ts) is None:
             return  # It may have become a fork since, with a past.
-        stretch = Stretch(one.prefix, one.after, one.reverse)
+        stretch = PrefixScan(one.prefix, one.after, one.reverse)
         for found in self._records.live(one.namespace, one.agent_id, stretch, one.commit_ts):
             if found is None:
                 continue
@@ -277,7 +277,9 @@ class History:
             return
         for row in event.rows:
             names = row.namespace, source.agent_id, row.key
-            if system_records.is_mark(*names[1:]) or (cause.keys and row.key not in cause.keys):
+            if system_records.is_system_record(*names[1:]) or (
+                cause.keys and row.key not in cause.keys
+            ):
                 continue
             if not sees(*names[:2]):
                 continue
@@ -293,7 +295,7 @@ class History:
             self._value(row, event.commit_ts)
             if row.key in counted
             or event.commit_ts <= shown.get(_names(row), 0)
-            or system_records.is_mark(row.agent_id, row.key)
+            or system_records.is_system_record(row.agent_id, row.key)
             else OMITTED
             for row in event.rows
         ]
@@ -322,7 +324,7 @@ class History:
     def _before(self, event: Event, place: int) -> Record | None:
         """Returns what the key of an operation held before it."""
         row = event.rows[place]
-        if system_records.is_mark(row.agent_id, row.key):
+        if system_records.is_system_record(row.agent_id, row.key):
             return None
         for earlier in reversed(range(place)):
             if _names(event.rows[earlier]) == _names(row):
@@ -343,8 +345,8 @@ class History:
     ) -> Iterator[DiffRow | None]:
         """Yields the keys that differ; values from the same commit are not read."""
         sides = (
-            self._records.live(namespace, agent_id, Stretch(prefix), a),
-            self._records.live(namespace, other_agent_id, Stretch(prefix), b),
+            self._records.live(namespace, agent_id, PrefixScan(prefix), a),
+            self._records.live(namespace, other_agent_id, PrefixScan(prefix), b),
         )
         yield_point = YieldPoint()
         for found in side_by_side(*sides):
@@ -365,9 +367,9 @@ class History:
                 yield None
 
 
-def _too_many_fields(key: str, size_bytes: int) -> Failure:
+def _too_many_fields(key: str, size_bytes: int) -> RequestError:
     maximum = limits.BLAME_BYTES_MAX
-    return Failure(
+    return RequestError(
         Reason.TOO_LARGE,
         f"key {key!r} has too many fields to say who set each (blame_bytes_max = {maximum}); ask "
         "without fields",

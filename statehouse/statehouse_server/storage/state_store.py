@@ -31,8 +31,8 @@ from statehouse_server.storage.files.directory import StoreDirectory, sync_tree
 from statehouse_server.storage.files.migration import migrate
 from statehouse_server.storage.files.opening import make_database, open_database, read_state
 from statehouse_server.storage.mvcc.erasures import erased_prefixes
-from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
-from statehouse_server.storage.table_rows import EngineView, StoreFailed, StoreRefused
+from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
+from statehouse_server.storage.table_rows import EngineView, StoreFailedError, StoreOpenError
 from statehouse_server.storage.views import StateView
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class StateStore:
         random_bytes: Callable[[int], bytes] = token_bytes,
         reserve_bytes: int = limits.DISK_RESERVE_BYTES_MIN,
     ) -> None:
-        """Opens or creates the store in `directory`. Raises StoreRefused.
+        """Opens or creates the store in `directory`. Raises StoreOpenError.
 
         now_us: UTC microseconds, to stamp the groups of this node. reserve_bytes: the disk space
         that a compaction can count on.
@@ -90,7 +90,7 @@ class StateStore:
         self._closed = False
         self._prepared = False
         self._swap = Lock()
-        self._on_failure: Callable[[StoreFailed], None] = lambda failure: None
+        self._on_failure: Callable[[StoreFailedError], None] = lambda failure: None
         self._excess_us: Callable[[], int] = lambda: 0
         self._on_leases: Callable[[list[LeaseChange]], None] = lambda changes: None
         if not self._directory.ready:
@@ -102,7 +102,7 @@ class StateStore:
             self._directory.database, self._directory.durable_index, reserve_bytes
         )
         self._engine_view = EngineView(self._database, self._state.head)
-        self._gaps = Gaps(self._state.head.commit_ts)
+        self._gaps = TombstoneRangeCache(self._state.head.commit_ts)
         self._proven: set[Proven] = set()
         self._access = Access()
         self.trimming_s = 0.0
@@ -110,7 +110,7 @@ class StateStore:
         self.trimmed_bytes = 0
         """About how much was trimmed since the store was opened, before compression."""
 
-    def on_failure(self, call: Callable[[StoreFailed], None]) -> None:
+    def on_failure(self, call: Callable[[StoreFailedError], None]) -> None:
         """Sets a function to call with each failure of the database, also of reads.
 
         It runs on the failing thread, before the failure is raised there.
@@ -351,7 +351,7 @@ class StateStore:
             database, state, configuration = open_database(
                 moved, self._state.index, self._reserve_bytes
             )
-        except StoreRefused as error:
+        except StoreOpenError as error:
             _remove_database(moved, self._on_failure)
             raise SnapshotRejectedError(str(error)) from error
         database.sync()
@@ -360,7 +360,7 @@ class StateStore:
         with self._swap:
             old, self._database = self._database, database
             self._engine_view = EngineView(database, state.head)
-            self._gaps = Gaps(state.head.commit_ts)
+            self._gaps = TombstoneRangeCache(state.head.commit_ts)
             self._proven = set()
             self._state, self._configuration = state, configuration
         old.on_close(partial(_remove_database, old.path, self._on_failure))
@@ -375,16 +375,16 @@ class StateStore:
         self._database.release()
 
 
-def _remove_database(path: Path, on_failure: Callable[[StoreFailed], None]) -> None:
+def _remove_database(path: Path, on_failure: Callable[[StoreFailedError], None]) -> None:
     try:
         shutil.rmtree(path)
     except OSError as error:
         # It may hold erased values. The next start removes it.
-        on_failure(StoreFailed(f"cannot remove {path}: {error}; this node stops"))
+        on_failure(StoreFailedError(f"cannot remove {path}: {error}; this node stops"))
 
 
 def _sync_copy(directory: Path) -> None:
     try:
         sync_tree(directory)
     except OSError as error:
-        raise StoreFailed(f"cannot sync the copy in {directory}: {error}") from error
+        raise StoreFailedError(f"cannot sync the copy in {directory}: {error}") from error

@@ -6,7 +6,7 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from statehouse_server.core.apply.retention.watermarks import fold_at, is_fold
+from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
 from statehouse_server.core.codec import decode_latest
 from statehouse_server.core.keys import Table, u64
 
@@ -25,18 +25,18 @@ REPLACE_MEMBER: Final = (
 """The remedy for a damaged store: the other members have its data."""
 
 
-class StoreRefused(Exception):
+class StoreOpenError(Exception):
     """The store cannot be opened; the text names the files, the reason and the remedy."""
 
 
-class StoreFailed(Exception):
+class StoreFailedError(Exception):
     """A read or write of the database failed, so the node must stop.
 
     Nothing is retried: the next start opens the database again and replays the journal.
     """
 
 
-class RowLost(StoreFailed):
+class MissingRowError(StoreFailedError):
     """A row is missing that another row refers to."""
 
 
@@ -189,7 +189,7 @@ NEAR_COMMITS: Final = 16
 def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterator[bytes]:
     """Yields the rows of events by commit_ts, in ascending or (newest first) descending order.
 
-    Leaves out those that were trimmed meanwhile; raises RowLost for another missing one.
+    Leaves out those that were trimmed meanwhile; raises MissingRowError for another missing one.
     """
     key = b""
     near = rows.get_many(Table.EVENTS, iter(lambda: key, None), newest_first)
@@ -199,12 +199,12 @@ def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterat
         is_near = abs(commit_ts - before) <= NEAR_COMMITS
         row = next(near) if is_near else rows.get(Table.EVENTS, key)
         before = commit_ts
-        if row is not None and not is_fold(row):
+        if row is not None and not is_compacted_range(row):
             yield row
-        elif fold_at(rows, commit_ts) is None:
+        elif compacted_range_at(rows, commit_ts) is None:
             raise lost(commit_ts)
 
 
-def lost(commit_ts: int) -> RowLost:
+def lost(commit_ts: int) -> MissingRowError:
     """The error for a missing event."""
-    return RowLost(f"the event of commit_ts {commit_ts} is not in the database")
+    return MissingRowError(f"the event of commit_ts {commit_ts} is not in the database")

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from statehouse_server.core import generations
 from statehouse_server.core.apply.retention.watermarks import (
-    decode_fold,
-    fold_at,
-    is_fold,
+    compacted_range_at,
+    decode_compacted_range,
+    is_compacted_range,
     sweep_of,
 )
 from statehouse_server.core.codec import HASH_BYTES
@@ -34,12 +34,12 @@ from statehouse_server.storage.mvcc.erased_events import later_erasures, with_er
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
 from statehouse_server.storage.mvcc.lineage import Lineage, followed
 from statehouse_server.storage.mvcc.marked import MarkReads
-from statehouse_server.storage.mvcc.prefix_scan import Stretch
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.mvcc.retention import Retention
 from statehouse_server.storage.mvcc.timers import StoredTimers
-from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
-from statehouse_server.storage.mvcc.trims import folded_event, last_by
+from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
+from statehouse_server.storage.mvcc.trims import compacted_event, last_by
 from statehouse_server.storage.table_rows import YieldPoint
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     )
     from statehouse_server.core.system_records import Erasure
     from statehouse_server.storage.integrity.verified_reads import Proven
-    from statehouse_server.storage.mvcc.lineage import Level
+    from statehouse_server.storage.mvcc.lineage import LineageSegment
     from statehouse_server.storage.table_rows import Rows
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -78,7 +78,7 @@ class StateView(MarkReads, ProofReads):
         rows: Rows,
         head: Head,
         release: Callable[[], None],
-        gaps: Gaps | None = None,
+        gaps: TombstoneRangeCache | None = None,
         proven: set[Proven] | None = None,
     ) -> None:
         self._rows = rows
@@ -96,7 +96,7 @@ class StateView(MarkReads, ProofReads):
             trims=head.trimmed > 0 or head.rules > 0,
             masks=head.level >= MASKED_ERASURE_LEVEL,
         )
-        self._records = Records(rows, head.commit_ts, self._lineage, gaps or Gaps())
+        self._records = Records(rows, head.commit_ts, self._lineage, gaps or TombstoneRangeCache())
         self._proven = set() if proven is None else proven
 
     # A plain get needs neither.
@@ -172,7 +172,7 @@ class StateView(MarkReads, ProofReads):
 
         reverse: the last first. after: only keys behind this one in that order.
         """
-        stretch = Stretch(prefix, after, reverse)
+        stretch = PrefixScan(prefix, after, reverse)
         for found in self._records.live(namespace, agent_id, stretch, self._clip(at)):
             yield None if found is None else found[0]
 
@@ -186,7 +186,7 @@ class StateView(MarkReads, ProofReads):
         reverse: bool = False,
     ) -> Iterator[Record | None]:
         """Yields the records of those keys."""
-        record, stretch = self._records.record, Stretch(prefix, after, reverse)
+        record, stretch = self._records.record, PrefixScan(prefix, after, reverse)
         for found in self._records.live(namespace, agent_id, stretch, self._clip(at)):
             yield None if found is None else record(*found)
 
@@ -195,7 +195,7 @@ class StateView(MarkReads, ProofReads):
     ) -> Iterator[AgentRow]:
         """Yields the agents, also those without keys now, in the order of `keys`."""
         inside = namespace_key(namespace)
-        for key, row in Stretch(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
+        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
             life = generations.decode_agent(row)
             if life.removed_at > self.commit_ts:
                 life = self._lineage.life(key, self.commit_ts) or life
@@ -208,7 +208,7 @@ class StateView(MarkReads, ProofReads):
         """Yields the agents that were removed and whose names are not in use, ordered as `keys`."""
         inside = namespace_key(namespace)
         yield_point = YieldPoint()
-        for key, row in Stretch(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
+        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
             agent_id = last_name(key, len(inside))
             if (
                 generations.decode_agent(row).removed_at
@@ -276,7 +276,9 @@ class StateView(MarkReads, ProofReads):
 
     def hashed_from(self, commit_ts: int) -> int:
         """Returns the event whose hash `chain_hash_at` has: of folded ones, the last."""
-        fold = fold_at(self._rows, commit_ts) if self._lineage.trims and commit_ts else None
+        fold = (
+            compacted_range_at(self._rows, commit_ts) if self._lineage.trims and commit_ts else None
+        )
         return commit_ts if fold is None else fold.last
 
     def chain_hash_at(self, commit_ts: int) -> bytes:
@@ -317,7 +319,7 @@ class StateView(MarkReads, ProofReads):
         The scope is everything, a namespace without its cursors, or one agent; prefix narrows it to
         keys with it. Events have only their operations in scope. run_id and caused_by select
         events by their metadata. with_reads, with_before: events have a context. read_ahead: how
-        many events to read at once, which is cheaper. complete: raises Failure if any event in
+        many events to read at once, which is cheaper. complete: raises RequestError if any event in
         scope was trimmed, or a value of one; otherwise they are left out. An agent's events are
         those of its life at end_ts; follows: also how lives ended that were not over at start_ts.
         Raises ValueError for an agent or a run without a namespace, or a run with a cause.
@@ -330,7 +332,7 @@ class StateView(MarkReads, ProofReads):
         if first > last:
             return iter(())
         events = self._events
-        lineage: list[Level] = []
+        lineage: list[LineageSegment] = []
         if namespace is not None and agent_id is not None:
             lineage = self._lineage.last_levels(namespace, agent_id, last)
         levels = followed(lineage, first) if follows and lineage else lineage
@@ -370,9 +372,9 @@ class StateView(MarkReads, ProofReads):
         previous = b""
         for key, row in self._events.linked(first, last):
             commit_ts, its_hash = number_of(key), row[:HASH_BYTES]
-            if is_fold(row):
-                fold = decode_fold(key, row)
-                yield folded_event(
+            if is_compacted_range(row):
+                fold = decode_compacted_range(key, row)
+                yield compacted_event(
                     commit_ts, fold.committed_at_us, fold.first, its_hash, fold.previous_hash
                 )
                 previous = its_hash
@@ -392,14 +394,14 @@ class StateView(MarkReads, ProofReads):
         start_ts: int = 1,
         end_ts: int | None = None,
         newest_first: bool = False,
-        life_at: int | None = None,
+        generation_at: int | None = None,
     ) -> Iterator[VersionRow | None]:
         """Yields the versions from start_ts to end_ts, inclusive, with tombstones.
 
-        life_at: a moment in the agent's life that is meant; None: end_ts.
+        generation_at: a moment in the agent's life that is meant; None: end_ts.
         """
         first, last = max(start_ts, 1), self._clip(end_ts)
-        life = last if life_at is None else self._clip(life_at)
+        life = last if generation_at is None else self._clip(generation_at)
         return self._history.versions(namespace, agent_id, key, first, last, newest_first, life)
 
     def blame(

@@ -31,7 +31,7 @@ from statehouse_server.core.model import (
     Metadata,
     Operation,
     Precondition,
-    Refused,
+    Rejected,
     Submission,
     Transaction,
 )
@@ -61,7 +61,7 @@ transactions = st.builds(
 )
 committed = st.builds(Committed, numbers, numbers, st.lists(numbers, max_size=3).map(tuple))
 conflicts = st.builds(Conflict, preconditions, numbers, numbers, st.booleans())
-refused = st.builds(Refused, numbers, texts, st.lists(conflicts, max_size=2).map(tuple))
+refused = st.builds(Rejected, numbers, texts, st.lists(conflicts, max_size=2).map(tuple))
 
 SEED = b"s" * 32
 
@@ -112,7 +112,7 @@ def test_receipts_come_back(committed_under, refused_with):
 
 
 def test_a_receipt_is_found_among_others():
-    no = Refused(1, "no")
+    no = Rejected(1, "no")
     made = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), no)})
     assert made.get(3) == 7
     assert made.get(4) is None

@@ -45,7 +45,7 @@ def test_users_and_roles_need_a_level_of_their_own():
     operation = access.operation_of(access.User("ada", ("admin",)))
     made = structs.replace(made, operations=(operation,))
     assert feature_levels.needed_by(made) == feature_levels.ACCESS_LEVEL == 3
-    for later in (access.Role("r", quota=access.Quota(1)), access.Ban(owner="user/ada")):
+    for later in (access.Role("r", quota=access.Quota(1)), access.Revocation(owner="user/ada")):
         made = structs.replace(made, operations=(access.operation_of(later),))
         assert feature_levels.needed_by(made) == feature_levels.QUOTA_LEVEL == 4
 

@@ -38,8 +38,10 @@ MARKS = [
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_a_mark_is_read_as_it_was_recorded(one):
     made = mark(one)
-    assert system_records.mark_of(made.agent_id, made.key, made.kind, made.value) == one
-    assert system_records.is_mark(made.agent_id, made.key)
+    assert (
+        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
+    )
+    assert system_records.is_system_record(made.agent_id, made.key)
     assert system_records.fault_of(transaction(made, sequence=1)) is None
 
 
@@ -54,14 +56,18 @@ def test_a_cursor_belongs_to_the_namespace():
 
 def test_names_that_clients_may_give_are_no_marks():
     for name in ("k", "a\x00b", "\x01", "label", "fork"):
-        assert not system_records.is_mark("a", name)
-        assert not system_records.is_mark(name, "k")
-        assert not system_records.has_marks(transaction(write(name), sequence=1))
+        assert not system_records.is_system_record("a", name)
+        assert not system_records.is_system_record(name, "k")
+        assert not system_records.has_system_records(transaction(write(name), sequence=1))
 
 
 def test_marks_are_found_among_others():
-    assert system_records.has_marks(transaction(write("k"), mark(Label("l", 1)), sequence=1))
-    assert system_records.has_marks(transaction(write("k"), mark(Cursor("c", 1)), sequence=1))
+    assert system_records.has_system_records(
+        transaction(write("k"), mark(Label("l", 1)), sequence=1)
+    )
+    assert system_records.has_system_records(
+        transaction(write("k"), mark(Cursor("c", 1)), sequence=1)
+    )
 
 
 JSON = Kind.JSON.value
@@ -89,7 +95,7 @@ ODD = [
 @pytest.mark.parametrize(("made", "says"), ODD, ids=repr)
 def test_what_has_another_form_is_a_fault(made, says):
     with pytest.raises(ValueError, match=says):
-        system_records.mark_of(made.agent_id, made.key, made.kind, made.value)
+        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value)
     assert says in system_records.fault_of(transaction(write("k"), made, sequence=1))
 
 

@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec import structs
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Metadata, Operation, Precondition, Submission
 from statehouse_server.core.system_records import Cursor, Fork, Label
 
@@ -13,7 +13,7 @@ from tests.oracle.writing import mark, transaction, version_is, write
 
 
 def refusal(check, *arguments):
-    with pytest.raises(Failure) as caught:
+    with pytest.raises(RequestError) as caught:
         check(*arguments)
     return caught.value
 

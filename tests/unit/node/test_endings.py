@@ -7,7 +7,7 @@ import pytest
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Ending
+from statehouse_server.core.model import Expiration
 from statehouse_server.core.system_records import LEASE
 from statehouse_server.node.expiry import LeaseClock, clock_fault, excess_us
 
@@ -31,7 +31,7 @@ def test_a_lease_is_over_once_its_ttl_has_passed_without_a_renewal():
     timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
     assert timers.ended(view, 11.9) == []
-    assert timers.ended(view, 12.0) == [Ending(b"a", 7)]
+    assert timers.ended(view, 12.0) == [Expiration(b"a", 7)]
 
 
 def test_a_renewal_counts_from_its_own_time():
@@ -40,15 +40,15 @@ def test_a_renewal_counts_from_its_own_time():
     view.leases[b"a"] = LeaseRow(9, 2_000_000)
     timers.renew(b"a", view.lease(b"a"), 11.5)
     assert timers.ended(view, 13.4) == []
-    assert timers.ended(view, 13.5) == [Ending(b"a", 9)]
+    assert timers.ended(view, 13.5) == [Expiration(b"a", 9)]
 
 
 def test_an_end_that_did_not_get_through_is_proposed_again():
     timers, view = LeaseClock(), Leases(a=(7, 1_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
-    assert timers.ended(view, 11.0) == [Ending(b"a", 7)]
+    assert timers.ended(view, 11.0) == [Expiration(b"a", 7)]
     assert timers.ended(view, 11.5) == []
-    assert timers.ended(view, 12.0) == [Ending(b"a", 7)]
+    assert timers.ended(view, 12.0) == [Expiration(b"a", 7)]
     del view.leases[b"a"]
     assert timers.ended(view, 99.0) == []
 
@@ -62,7 +62,7 @@ def test_renewals_and_leases_that_ended_take_no_memory():
     assert len(timers._due) < 2000
     view = Leases(a=(9_999, 86_400_000_000))
     assert timers.ended(view, 96_398.0) == []
-    assert timers.ended(view, 96_399.0) == [Ending(b"a", 9_999)]
+    assert timers.ended(view, 96_399.0) == [Expiration(b"a", 9_999)]
 
 
 def test_the_name_of_a_lease_is_kept_once_however_often_it_is_renewed():

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.node.checkpoint import copy_state
@@ -207,7 +207,7 @@ def test_a_backup_delays_the_confirmation_unless_it_stalls(
                     follower.advance()
                     assert not follower.store.erased_through
 
-    with pytest.raises(Failure, match="it had stalled") if pause_s > 60 else nullcontext():
+    with pytest.raises(RequestError, match="it had stalled") if pause_s > 60 else nullcontext():
         asyncio.run(back_up())
     follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)

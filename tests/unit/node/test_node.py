@@ -11,7 +11,7 @@ from statehouse_cluster.interfaces import (
     Role,
 )
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation, Submission, Transaction
 from statehouse_server.node import node as node_module
 from statehouse_server.node import waiting
@@ -28,7 +28,7 @@ def submission(sequence=1):
 
 
 async def refusal(awaitable):
-    with pytest.raises(Failure) as refused:
+    with pytest.raises(RequestError) as refused:
         await awaitable
     return refused.value
 
@@ -225,7 +225,7 @@ def test_an_addition_goes_on_when_its_caller_left(tmp_path):
 
             served.consensus.add_member = watched
             steps = served.node.add_member("127.0.0.1:9")
-            with pytest.raises(Failure, match=r"127\.0\.0\.1:9"):
+            with pytest.raises(RequestError, match=r"127\.0\.0\.1:9"):
                 await anext(steps)
             steps = served.node.add_member("127.0.0.1:7")
             await anext(steps)

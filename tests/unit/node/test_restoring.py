@@ -21,7 +21,7 @@ from statehouse_server.recovery.force_new_cluster import RecoveryRefused, make_c
 from statehouse_server.recovery.repeat_erasures import PastErasure, read_list
 from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 from statehouse import Erased
 from statehouse import _backup_format as backup_file
@@ -107,9 +107,9 @@ def test_restore_warns_of_a_stale_backup(backup, tmp_path):
 
 
 def test_a_point_outside_of_the_backup_is_refused(backup, tmp_path):
-    with pytest.raises(StoreRefused, match="no commit 9: the history has 1 to 3"):
+    with pytest.raises(StoreOpenError, match="no commit 9: the history has 1 to 3"):
         restore(backup, tmp_path / "new", **PLACE, at=9)
-    with pytest.raises(StoreRefused, match="no commit so early"):
+    with pytest.raises(StoreOpenError, match="no commit so early"):
         restore(backup, tmp_path / "new", **PLACE, at=datetime(2001, 1, 1, tzinfo=UTC))
     assert not (tmp_path / "new").exists()
 
@@ -128,7 +128,7 @@ def test_what_cannot_be_restored_leaves_nothing_behind(backup, tmp_path):
         restore(backup, tmp_path / "other", **PLACE)
     assert not (tmp_path / "other").exists()
     (new / "mine").unlink()
-    with pytest.raises(StoreRefused):
+    with pytest.raises(StoreOpenError):
         restore(whole, new, **PLACE, at=9)
     assert list(new.iterdir()) == []
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_proto.v2 import cluster_pb2, history_pb2
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.divergence import (
     DOUBTS_MAX,
     DivergenceCheck,
@@ -84,7 +84,7 @@ class SomeChannels:
         name = address.partition(":")[0]
         self.asked.append((name, method.name))
         if name not in self.nodes:
-            raise Failure(Reason.OUTCOME_UNKNOWN, "no answer")
+            raise RequestError(Reason.OUTCOME_UNKNOWN, "no answer")
         commit_ts, branch = self.nodes[name]
         if method.name == "Status":
             return cluster_pb2.StatusResponse(

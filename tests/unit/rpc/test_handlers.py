@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.rpc.handlers import Handlers
 
@@ -16,21 +16,21 @@ def test_who_is_beyond_a_quota_hears_it_only_when_something_is_left():
     async def scenario():
         handlers, now_s = Handlers(None, None, None), asyncio.get_running_loop().time
         began_s = now_s()
-        refused = [Failure(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
+        refused = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
         await asyncio.gather(*map(handlers._delay, refused))
         # Each waits longer than the one before it.
         assert now_s() - began_s >= 0.15
         assert {failure.retry_after_ms for failure in refused} == {1}
         # Others do not wait at all.
         with pytest.raises(StopIteration):
-            handlers._delay(Failure(Reason.OVERLOADED, "the queue is full")).send(None)
+            handlers._delay(RequestError(Reason.OVERLOADED, "the queue is full")).send(None)
 
     asyncio.run(scenario())
 
 
 def test_a_list_beyond_a_quota_is_refused_as_late_as_a_read():
     async def scenario():
-        beyond = Failure(Reason.OVERLOADED, "", retry_after_ms=50)
+        beyond = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
         guard = Mock(caller=AsyncMock(), judge=Mock(side_effect=beyond))
         handlers = Handlers(Mock(), Mock(), Counts(), guard)
         aborted = AsyncMock(side_effect=ConnectionAbortedError)

@@ -14,7 +14,7 @@ from rocksdict import Options, Rdict
 from statehouse_server.core.keys import Table
 from statehouse_server.storage import options
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 
 @pytest.fixture
@@ -100,7 +100,7 @@ def test_a_database_with_other_tables_is_refused_in_words(tmp_path):
     for table in list(Table)[:-1]:
         older.create_column_family(table.name, Options(raw_mode=True))
     older.close()
-    with pytest.raises(StoreRefused, match="of another format: run the version that wrote it"):
+    with pytest.raises(StoreOpenError, match="of another format: run the version that wrote it"):
         Database(tmp_path / "db")
 
 
@@ -114,9 +114,9 @@ def test_the_cache_holds_what_is_large(database):
 
 
 def test_a_missing_database_is_refused_and_not_made(tmp_path):
-    with pytest.raises(StoreRefused, match="cannot be opened"):
+    with pytest.raises(StoreOpenError, match="cannot be opened"):
         Database(tmp_path / "none", create=False)
-    with pytest.raises(StoreRefused, match="cannot be opened"):
+    with pytest.raises(StoreOpenError, match="cannot be opened"):
         Database(tmp_path / "none", create=False)
 
 
@@ -126,7 +126,7 @@ def test_a_sync_that_fails_is_not_passed_over(database, monkeypatch):
 
     database.write([(Table.META, b"key", b"value")], [])
     monkeypatch.setattr(os, "fdatasync", fail)
-    with pytest.raises(StoreFailed, match="cannot sync the database"):
+    with pytest.raises(StoreFailedError, match="cannot sync the database"):
         database.sync()
 
 
@@ -139,7 +139,7 @@ def test_it_is_closed_when_the_last_user_is_done(database):
     assert not closed
     database.release()
     assert closed
-    with pytest.raises(StoreFailed, match="is closed"):
+    with pytest.raises(StoreFailedError, match="is closed"):
         database.retain()
 
 
@@ -165,18 +165,18 @@ def test_a_damaged_row_on_a_walk_is_an_error_and_not_the_end(tmp_path):
             content[len(content) // 3] ^= 0xFF
             table.write_bytes(content)
     with closing(_Released(Database(tmp_path / "db", create=False))) as made:
-        with pytest.raises(StoreFailed, match="cannot read"):
+        with pytest.raises(StoreFailedError, match="cannot read"):
             list(made.database.forward(Table.EVENTS, b"", b""))
-        with pytest.raises(StoreFailed, match="cannot read"):
+        with pytest.raises(StoreFailedError, match="cannot read"):
             list(made.database.batches(Table.EVENTS, b"", b""))
         told = []
         made.database.on_failure(told.append)
-        with pytest.raises(StoreFailed, match="cannot read") as raised:
+        with pytest.raises(StoreFailedError, match="cannot read") as raised:
             list(made.database.backward(Table.EVENTS, b"\xff", b""))
         assert told == [raised.value]
         for backward in (False, True):
             keys = [b"%06d" % number for number in range(2000)]
-            with pytest.raises(StoreFailed, match="cannot read"):
+            with pytest.raises(StoreFailedError, match="cannot read"):
                 list(made.database.get_many(Table.EVENTS, keys[:: -1 if backward else 1], backward))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from statehouse_server.core import codec, limits
 from statehouse_server.core.codec import ERASED
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Expectation, Metadata
 from statehouse_server.core.system_records import Erasure, Fork, Removal
@@ -123,14 +123,14 @@ def test_nobody_writes_or_reads_an_agent_meanwhile_and_then_the_same_op_id_does(
     caused = writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(1,)))
     assert isinstance(store.commit(caused)[0], Committed)
     with store.view() as view:
-        with pytest.raises(Failure, match="being erased"):
+        with pytest.raises(RequestError, match="being erased"):
             list(view.explain("default", "b", "k"))
         for agent in "af":
-            with pytest.raises(Failure, match="being erased"):
+            with pytest.raises(RequestError, match="being erased"):
                 view.get("default", agent, "k")
-            with pytest.raises(Failure, match="being erased"):
+            with pytest.raises(RequestError, match="being erased"):
                 keys(view, agent)
-        with pytest.raises(Failure, match="being erased"):
+        with pytest.raises(RequestError, match="being erased"):
             list(view.events())
         assert keys(view, "b") == ["k"]
     go_on(store)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from statehouse_server.core.keys import Table
 from statehouse_server.core.limits import READ_AHEAD_BYTES_MAX
 from statehouse_server.core.model import Kind
-from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, RowLost
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, group, write
@@ -70,7 +70,9 @@ def test_a_missing_value_is_an_error_when_its_event_is_read(lost):
     told = filter(None, store.view().events("default", "a", read_ahead=512))
     for commit_ts in range(1, lost):
         assert next(told).commit_ts == commit_ts
-    with pytest.raises(RowLost, match=f"version {operation.version} of key '{operation.key}'"):
+    with pytest.raises(
+        MissingRowError, match=f"version {operation.version} of key '{operation.key}'"
+    ):
         next(told)
 
 

@@ -12,7 +12,7 @@ from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.system_records import Fork
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.events import _SAMPLE, _STRETCH_MAX, Events
-from statehouse_server.storage.table_rows import RowLost
+from statehouse_server.storage.table_rows import MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, mark, write
@@ -97,7 +97,7 @@ def test_an_event_that_is_gone_is_missed(scope, newest_first, first, last, gone)
     del store.rows.tables[Table.EVENTS][u64(gone)]
     bounds = {"start_ts": first, "end_ts": last, "newest_first": newest_first}
     if first <= gone <= last:
-        with pytest.raises(RowLost, match=f"commit_ts {gone} is not"):
+        with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
             told(store.view(), *scope, **bounds)
     else:
         ascending = list(range(first, last + 1))
@@ -127,7 +127,7 @@ def events_in(database, rows):
 @pytest.mark.parametrize("gone", range(1, 31))
 def test_an_event_that_is_gone_from_a_database_is_missed(database, gone):
     events = events_in(database, {n: b"%d" % n for n in range(1, 31) if n != gone})
-    with pytest.raises(RowLost, match=f"commit_ts {gone} is not"):
+    with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
         list(events.every(1, 30))
     assert len(list(events.every(1, gone - 1))) == gone - 1
     assert len(list(events.every(gone + 1, 30))) == 30 - gone

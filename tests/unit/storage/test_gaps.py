@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
+from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 
 KEYS = [bytes([number]) for number in range(1, 12)]
 STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "look"]), st.sampled_from(KEYS)))
@@ -29,7 +29,7 @@ def look_back(gaps, live, key):
 
 @given(STEPS)
 def test_the_next_live_key_is_found_whatever_is_remembered(steps):
-    gaps, live = Gaps(), set()
+    gaps, live = TombstoneRangeCache(), set()
     for step, key in steps:
         if step == "put":
             live.add(key)
@@ -42,7 +42,7 @@ def test_the_next_live_key_is_found_whatever_is_remembered(steps):
 
 
 def test_a_gap_is_not_believed_if_a_key_was_written_into_it_meanwhile():
-    gaps = Gaps()
+    gaps = TombstoneRangeCache()
     before = gaps.writes
     gaps.fill([b"c"])
     gaps.add(b"a", b"d", before)
@@ -53,7 +53,7 @@ def test_a_gap_is_not_believed_if_a_key_was_written_into_it_meanwhile():
 
 def test_only_so_many_gaps_are_kept(monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.mvcc.tombstone_ranges._GAPS_MAX", 2)
-    gaps = Gaps()
+    gaps = TombstoneRangeCache()
     for begin in (b"a", b"c", b"e"):
         gaps.add(begin, begin + b"\xff", 0)
     assert [gaps.around(key + b"a") is None for key in (b"a", b"c", b"e")] == [True, False, False]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expectation, Kind, Metadata, ReadRow
 from statehouse_server.core.system_records import Cursor, Fork, Label
 
@@ -88,7 +88,7 @@ class TestBlame:
         metadata = Metadata(reason="r" * 16_000)
         store.commit(writer.submit(write("k", value), metadata=metadata))
         with store.view() as view:
-            with pytest.raises(Failure, match="ask without fields") as raised:
+            with pytest.raises(RequestError, match="ask without fields") as raised:
                 list(view.blame("default", "a", fields=True))
             assert raised.value.limit.name == "blame_bytes_max"
             assert len(list(view.blame("default", "a"))) == 1

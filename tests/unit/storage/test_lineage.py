@@ -6,7 +6,7 @@ import pytest
 from statehouse_server.core.keys import Table, agent_key, u64
 from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow
 from statehouse_server.core.system_records import Cursor, Fork, Label
-from statehouse_server.storage.table_rows import StoreFailed
+from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.oracle.writing import START_US, delete, mark, write
 
@@ -109,7 +109,7 @@ class TestForks:
 
     def test_a_missing_parent_is_reported(self, forked):
         forked.rows.write([], [(Table.AGENTS, agent_key("default", "a"))])
-        with forked.view() as view, pytest.raises(StoreFailed, match="agent 'a'"):
+        with forked.view() as view, pytest.raises(StoreFailedError, match="agent 'a'"):
             keys_of(view, "f")
 
 

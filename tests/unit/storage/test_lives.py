@@ -17,7 +17,7 @@ from statehouse_server.core.system_records import (
     Fork,
     Lease,
     Removal,
-    mark_of,
+    decode_system_record,
 )
 
 from tests.helpers.chain import check_chain
@@ -357,7 +357,7 @@ def told_by(events, view, state):
             if row.key == REMOVED:
                 state = {}
             elif row.key == FORK:
-                fork = mark_of(row.agent_id, row.key, row.kind, value)
+                fork = decode_system_record(row.agent_id, row.key, row.kind, value)
                 found = view.scan("default", fork.parent_id, at=fork.commit_ts)
                 state = {record.key: record.value for record in found if record}
             elif row.kind:

@@ -12,16 +12,20 @@ import pytest
 from msgspec.structs import replace
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec, limits, system_records
-from statehouse_server.core.apply.retention.watermarks import EVERYTHING, Reach, reach_of
+from statehouse_server.core.apply.retention.watermarks import (
+    EVERYTHING,
+    TrimWatermark,
+    watermark_of,
+)
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.generations import decode_agent
 from statehouse_server.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
-from statehouse_server.core.model import Action, Ending, Metadata, Submission
+from statehouse_server.core.model import Action, Expiration, Metadata, Submission
 from statehouse_server.core.system_records.access import Token, User
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
@@ -57,7 +61,7 @@ def random_operation(random, commit_ts):
 def ended(view, random):
     """What a leader may propose to end: some leases, and all values that are due."""
     endings = [
-        Ending(key, lease.renewed_at)
+        Expiration(key, lease.renewed_at)
         for key, lease in view.timers.leases()
         if random.random() < 0.3
     ]
@@ -180,7 +184,7 @@ def test_no_erasure_is_taken_back(tmp_path):
     assert store.head.erased[0] == 3
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
-    with pytest.raises(StoreRefused, match=r"after commit 2, .* commit 3 or a later"):
+    with pytest.raises(StoreOpenError, match=r"after commit 2, .* commit 3 or a later"):
         rewind(source, 2)
     rewind(source, 4)
 
@@ -333,7 +337,7 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
                 sweep(restored, restored.store.head.committed_at_us + 100 * DAY_US)
                 assert visible(restored.store) == before, at
                 restored_points += 1
-        except StoreRefused as error:
+        except StoreOpenError as error:
             if not re.search("retention removed|were erased", str(error)):
                 raise
     assert restored_points
@@ -367,7 +371,7 @@ def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
     )
     commit_all(tmp_path, write("k"), fork, write("k", b"2"), write("l"), removal)
     with (
-        pytest.raises(StoreRefused, match=r"fork 'b' .* commit 6 or a later"),
+        pytest.raises(StoreOpenError, match=r"fork 'b' .* commit 6 or a later"),
         rewound(tmp_path, 5),
     ):
         pass
@@ -388,7 +392,7 @@ def test_label_deleted_later_pins_its_point_again_unless_it_is_trimmed(tmp_path,
 def test_events_trimmed_after_the_point_leave_no_trace(tmp_path):
     commit_all(tmp_path, write("k"), write("l"), create("k"), create("k"), write("m"))
     with rewound(tmp_path, 3) as restored:
-        assert reach_of(restored.rows, EVERYTHING) == Reach(0, 0)
+        assert watermark_of(restored.rows, EVERYTHING) == TrimWatermark(0, 0)
 
 
 def test_exact_time_of_a_commit_includes_it(tmp_path):
@@ -399,5 +403,5 @@ def test_exact_time_of_a_commit_includes_it(tmp_path):
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
     with rewound(tmp_path, moment) as restored:
         assert restored.store.head.commit_ts == 2
-    with pytest.raises(StoreRefused, match="so early"), rewound(tmp_path, moment.replace(1960)):
+    with pytest.raises(StoreOpenError, match="so early"), rewound(tmp_path, moment.replace(1960)):
         pass

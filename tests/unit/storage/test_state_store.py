@@ -18,7 +18,7 @@ from statehouse_server.core.errors import InvariantViolation, Reason
 from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, u64
 from statehouse_server.core.model import Committed
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 from tests.helpers.chain import check_chain
 from tests.helpers.failure_context import failure_context
@@ -179,7 +179,7 @@ class TestDurable:
             store.sync()
         shutil.rmtree(tmp_path / "state" / "db-1")
         os.rename(tmp_path / "earlier", tmp_path / "state" / "db-1")
-        with pytest.raises(StoreRefused, match="up to entry 1, but 2 was durable before"):
+        with pytest.raises(StoreOpenError, match="up to entry 1, but 2 was durable before"):
             opened(tmp_path)
 
     def test_what_a_start_reads_from_the_log_it_writes_to_files_of_its_own(self, tmp_path):
@@ -201,11 +201,11 @@ class TestDurable:
     def test_a_database_that_is_gone_is_refused_and_not_made_again(self, tmp_path):
         opened(tmp_path).close()
         shutil.rmtree(tmp_path / "state" / "db-1")
-        with pytest.raises(StoreRefused, match="cannot be read"):
+        with pytest.raises(StoreOpenError, match="cannot be read"):
             opened(tmp_path)
 
     def test_a_second_open_is_refused(self, store, tmp_path):
-        with pytest.raises(StoreRefused, match="cannot be opened"):
+        with pytest.raises(StoreOpenError, match="cannot be opened"):
             opened(tmp_path)
 
 
@@ -232,7 +232,7 @@ class TestFormat:
     )
     def test_what_is_not_ours_is_refused_in_words(self, tmp_path, key, row, says):
         self.break_row(tmp_path, key, row)
-        with pytest.raises(StoreRefused, match=says) as caught:
+        with pytest.raises(StoreOpenError, match=says) as caught:
             opened(tmp_path)
         assert str(tmp_path) in str(caught.value)
 
@@ -241,7 +241,7 @@ class TestFormat:
             Log(store).commit(write("k"))
             row = store._database.get(Table.EVENTS, u64(1))
             store._database.write([(Table.EVENTS, u64(1), b"\x00" * 32 + row[32:])], [])
-        with pytest.raises(StoreRefused, match="ends at commit_ts 1"):
+        with pytest.raises(StoreOpenError, match="ends at commit_ts 1"):
             opened(tmp_path)
 
 
@@ -309,7 +309,7 @@ class TestCheckpoint:
 
     def test_a_copy_that_is_there_already_is_an_error(self, store, tmp_path):
         (tmp_path / "copy").mkdir()
-        with pytest.raises(StoreFailed, match="cannot copy"):
+        with pytest.raises(StoreFailedError, match="cannot copy"):
             store.checkpoint(tmp_path / "copy")
 
     @pytest.mark.parametrize("damage", ["empty", "no manifest", "short table"])
@@ -462,5 +462,5 @@ def test_a_closed_store_gives_no_views(tmp_path):
     store = opened(tmp_path)
     store.close()
     store.close()
-    with pytest.raises(StoreFailed, match="is closed"):
+    with pytest.raises(StoreFailedError, match="is closed"):
         store.view()

@@ -15,7 +15,7 @@ from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core.keys import Table
 from statehouse_server.storage.files import manifest
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 from tests.helpers.chain import check_chain
 from tests.helpers.failure_context import failure_context
@@ -91,7 +91,7 @@ def flip_and_open(whole, tmp_path, name, place, bits):
             assert rows_of(store) == known[index]
             with store.view() as view:
                 check_chain(view)
-    except (StoreRefused, StoreFailed):
+    except (StoreOpenError, StoreFailedError):
         pass
 
 

@@ -11,8 +11,8 @@ from statehouse_server.storage import table_rows
 from statehouse_server.storage.table_rows import (
     NEAR_COMMITS,
     LastVersions,
+    MissingRowError,
     QueuedRows,
-    RowLost,
     rows_of,
 )
 
@@ -106,7 +106,7 @@ def test_what_is_there_is_found_and_what_is_not_is_lost(newest_first, wanted, go
     found = rows_of(rows, numbers, newest_first=newest_first)
     for commit_ts in numbers:
         if commit_ts in gone:
-            with pytest.raises(RowLost, match=f"commit_ts {commit_ts} is not"):
+            with pytest.raises(MissingRowError, match=f"commit_ts {commit_ts} is not"):
                 next(found)
             return
         assert next(found) == row(commit_ts)

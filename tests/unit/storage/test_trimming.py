@@ -9,7 +9,7 @@ from statehouse._wire.decode import event_of
 from statehouse.models.proofs import check_events
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.apply.retention.watermarks import sweep_of, trimmed_record
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Metadata
 from statehouse_server.core.system_records import Cursor, Fork, Label, Removal, Rule
@@ -91,10 +91,10 @@ def test_who_reads_what_is_gone_is_told_from_where_on_nothing_is(history):
             lambda: list(view.keys("default", "a", at=3)),
             lambda: view.get_version("default", "a", "k", 2),
         ):
-            with pytest.raises(Failure) as caught:
+            with pytest.raises(RequestError) as caught:
                 read()
             assert (caught.value.reason, caught.value.earliest) == (Reason.TRIMMED, 6)
-        with pytest.raises(Failure) as caught:
+        with pytest.raises(RequestError) as caught:
             list(view.events("default", "a", 3, complete=True))
         assert caught.value.earliest == 6
         assert [event.commit_ts for event in view.events("default", "a") if event] == [6]
@@ -178,7 +178,7 @@ def test_what_somebody_needs_stays_until_it_is_no_longer_needed(history, need):
     history.trim()
     with history.view() as view:
         check_chain(view)
-        with pytest.raises(Failure, match="no longer kept"):
+        with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", at=4)
     if need in ("label", "fork"):
         assert history.rows(Table.PINS) == 0
@@ -231,7 +231,7 @@ def test_a_merge_base_stays_while_a_retained_state_names_it(history):
     history.trim()
     with history.view() as view:
         assert [row.commit_ts for row in view.labels("default", "target", merged)] == [base]
-        with pytest.raises(Failure, match="no longer kept"):
+        with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", base)
 
 
@@ -255,7 +255,7 @@ def test_a_duration_keeps_every_point_within_it(history):
     with history.view() as view:
         for at in range(last - 179, last):
             assert view.get("default", "a", "k", at=at).value == str(at - 2).encode()
-        with pytest.raises(Failure, match="no longer kept"):
+        with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", at=last - 185)
 
 
@@ -267,13 +267,13 @@ def test_the_longest_beginning_decides_and_no_rule_keeps_all(history):
     history.trim()
     with history.view() as view:
         assert view.get("default", "a", "keep/k", at=3).value == b"0"
-        with pytest.raises(Failure, match="no longer kept"):
+        with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", at=3)
     assert history.store.store.head.rules == 2
     history.commit(mark(Rule("a", "keep/", deleted=True)))
     history.trim()
     assert history.store.store.head.rules == 1
-    with history.view() as view, pytest.raises(Failure, match="no longer kept"):
+    with history.view() as view, pytest.raises(RequestError, match="no longer kept"):
         view.get("default", "a", "keep/k", at=3)
 
 
@@ -302,7 +302,7 @@ def test_a_time_within_trimmed_events_leads_to_what_is_left(history):
     with history.view() as view:
         at = view.resolve_time(at_us)
         assert view.get("default", "a", "notes", at=at).version == 1
-        with pytest.raises(Failure, match="no longer kept"):
+        with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "hb", at=at)
         assert view.resolve_time(START_US + 60_000_000) == 1
 

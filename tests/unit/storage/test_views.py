@@ -9,8 +9,8 @@ import pytest
 from statehouse_server.core.keys import Table, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.query_results import AgentRow
-from statehouse_server.core.system_records.access import Access, Ban, User
-from statehouse_server.storage.table_rows import StoreFailed
+from statehouse_server.core.system_records.access import Access, Revocation, User
+from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.helpers.chain import check_chain
 from tests.oracle.paging import in_pages
@@ -156,15 +156,15 @@ def test_lost_rows_are_an_error_and_never_look_absent(store, writer):
     key = record_key(latest_key("default", "a", "k"), 1, 1)
     store.rows.write([], [(Table.RECORDS, key)])
     with store.view() as view:
-        with pytest.raises(StoreFailed, match="version 1 of key 'k' is not in the database"):
+        with pytest.raises(StoreFailedError, match="version 1 of key 'k' is not in the database"):
             view.get("default", "a", "k")
-        with pytest.raises(StoreFailed, match="version 1"):
+        with pytest.raises(StoreFailedError, match="version 1"):
             list(view.events())
     store.rows.write([], [(Table.EVENTS, u64(1))])
     with store.view() as view:
-        with pytest.raises(StoreFailed, match="the event of commit_ts 1"):
+        with pytest.raises(StoreFailedError, match="the event of commit_ts 1"):
             list(view.events("default", "a"))
-        with pytest.raises(StoreFailed, match="chain"):
+        with pytest.raises(StoreFailedError, match="chain"):
             check_chain(view)
 
 
@@ -210,6 +210,8 @@ def test_who_may_do_what_is_read_as_it_changes(writer, tmp_path):
         assert list(first.marks.values()) == [ada, root]
         store.commit(writer.submit(write("k")))
         assert access() is first
-        store.commit(writer.submit(mark(Ban("1f"))), writer.submit(mark(User("ada", deleted=True))))
-        assert access() == Access(5, {"user/root": root, "ban/1f": Ban("1f")})
+        store.commit(
+            writer.submit(mark(Revocation("1f"))), writer.submit(mark(User("ada", deleted=True)))
+        )
+        assert access() == Access(5, {"user/root": root, "ban/1f": Revocation("1f")})
         assert access().marks["user/root"] is first.marks["user/root"]

@@ -24,7 +24,7 @@ from statehouse_server.core.model import (
     Operation,
     OperationResult,
     Precondition,
-    Refused,
+    Rejected,
 )
 from statehouse_server.core.validation import whole_number
 
@@ -46,7 +46,7 @@ class _Refusal(Exception):
     """The transaction cannot be committed."""
 
     def __init__(self, reason: Reason, message: str, *conflicts: Conflict) -> None:
-        self.refused = Refused(reason.value, f"{message}; nothing was written", conflicts)
+        self.refused = Rejected(reason.value, f"{message}; nothing was written", conflicts)
 
 
 class _State(NamedTuple):
@@ -69,7 +69,7 @@ class Writes:
         """One for each operation that is no delete."""
         self.actions: list[ActionRow] = []
         self.results: list[OperationResult] = []
-        self.refused: Refused | None = None
+        self.refused: Rejected | None = None
         self._skipped: dict[int, int] = {}
         """The versions that were there, by place."""
         self._commits = commits

@@ -13,7 +13,7 @@ from statehouse_server.core.apply.erasure import completed_erasures
 from statehouse_server.core.erasures import NO_MASK
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL
-from statehouse_server.core.generations import AgentFacts
+from statehouse_server.core.generations import AgentGeneration
 from statehouse_server.core.keys import (
     Table,
     escaped,
@@ -56,8 +56,8 @@ class Agents:
         self._rows = rows
         self._puts = puts
         self._records = records
-        self._facts: dict[bytes, AgentFacts | None] = {}
-        self._ended: dict[bytes, list[tuple[int, AgentFacts]]] = {}
+        self._facts: dict[bytes, AgentGeneration | None] = {}
+        self._ended: dict[bytes, list[tuple[int, AgentGeneration]]] = {}
         """The lives that this apply has ended, each with the commit_ts of the removal."""
         self._ancestries: dict[bytes, Ancestry] = {}
         self._inherited: dict[bytes, tuple[Version, int] | None] = {}
@@ -67,12 +67,12 @@ class Agents:
         """The new events of each agent: commit_ts and number."""
         self._looked_through = 0
 
-    def facts(self, agent: bytes) -> AgentFacts | None:
+    def facts(self, agent: bytes) -> AgentGeneration | None:
         """Returns the present life of an agent, by its key; None: it has none."""
         life = self.life(agent)
         return life if life is not None and life.first_commit_ts else None
 
-    def life(self, agent: bytes) -> AgentFacts | None:
+    def life(self, agent: bytes) -> AgentGeneration | None:
         """Returns the last life of an agent, also one that only knows of its removal."""
         try:
             return self._facts[agent]
@@ -92,7 +92,7 @@ class Agents:
         life = self.life(agent)
         return 0 if life is None or life.parent_id is None else life.first_commit_ts
 
-    def life_at(self, agent: bytes, commit_ts: int) -> AgentFacts | None:
+    def generation_at(self, agent: bytes, commit_ts: int) -> AgentGeneration | None:
         """Returns the life that an agent had at `commit_ts`."""
         life = self.life(agent)
         if life is None or life.removed_at <= commit_ts:
@@ -104,17 +104,17 @@ class Agents:
 
     def begin(self, agent: bytes, commit_ts: int) -> None:
         """Begins the life of an agent with its first write."""
-        self._begin(agent, AgentFacts(commit_ts))
+        self._begin(agent, AgentGeneration(commit_ts))
 
     def begin_fork(
         self, agent: bytes, agent_id: str, commit_ts: int, parent_id: str, point: int
     ) -> None:
         """Begins the life of an agent as its parent was at `point`."""
-        self._begin(agent, AgentFacts(commit_ts, parent_id, point))
+        self._begin(agent, AgentGeneration(commit_ts, parent_id, point))
         parent = namespace_of(agent) + terminated(parent_id)
         self._puts.append((Table.FORKS, parent + u64(commit_ts), agent_id.encode()))
 
-    def _begin(self, agent: bytes, facts: AgentFacts) -> None:
+    def _begin(self, agent: bytes, facts: AgentGeneration) -> None:
         before = self.life(agent)
         if before is not None:
             facts = facts._replace(removed_at=before.removed_at, version=before.version)
@@ -126,9 +126,9 @@ class Agents:
         if life is not None:
             self._puts.append((Table.LIVES, agent + u64(commit_ts), generations.encode_agent(life)))
             self._ended.setdefault(agent, []).append((commit_ts, life))
-        self._set(agent, AgentFacts(0, removed_at=commit_ts, version=version))
+        self._set(agent, AgentGeneration(0, removed_at=commit_ts, version=version))
 
-    def _set(self, agent: bytes, facts: AgentFacts) -> None:
+    def _set(self, agent: bytes, facts: AgentGeneration) -> None:
         self._facts[agent] = facts
         self._ancestries.pop(agent, None)
         self._inherited.clear()
@@ -146,15 +146,15 @@ class Agents:
         ancestors = self._ancestries[agent] = self.ancestors(agent, facts)
         return ancestors
 
-    def ancestors(self, agent: bytes, facts: AgentFacts) -> Ancestry:
+    def ancestors(self, agent: bytes, facts: AgentGeneration) -> Ancestry:
         """Returns the ancestors of an agent in one of its lives."""
         ancestors: list[Ancestor] = []
         namespace, bound = namespace_of(agent), facts.point
-        life: AgentFacts | None = facts
+        life: AgentGeneration | None = facts
         while life is not None and life.parent_id is not None:
             ancestor = namespace + terminated(life.parent_id)
             bound = min(bound, life.point)
-            life = self.life_at(ancestor, bound)
+            life = self.generation_at(ancestor, bound)
             if life is None or len(ancestors) == limits.FORK_DEPTH_MAX:
                 raise InvariantViolation(f"the fork {names(agent)} comes from no agent")
             ancestors.append(Ancestor(ancestor, bound, life.removed_at))
@@ -191,7 +191,9 @@ class Agents:
         if agent not in self._masks:
             ancestry = self.ancestry(agent)
             forks = [(agent, self.life(agent))]
-            forks += [(fork, self.life_at(fork, through)) for fork, through, _ in ancestry[:-1]]
+            forks += [
+                (fork, self.generation_at(fork, through)) for fork, through, _ in ancestry[:-1]
+            ]
             mask, masks = NO_MASK, []
             for fork, life in forks:
                 began = 0 if life is None else life.first_commit_ts
@@ -202,7 +204,7 @@ class Agents:
 
     def events_at(self, agent: bytes, commit_ts: int) -> int:
         """Counts the events of an agent up to `commit_ts`, its ancestors' included."""
-        life = self.life_at(agent, commit_ts)
+        life = self.generation_at(agent, commit_ts)
         if life is None:
             return 0
         own = self.last_number(agent, commit_ts, life.removed_at)

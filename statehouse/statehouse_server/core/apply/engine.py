@@ -2,7 +2,7 @@
 
 One `Engine` serves one apply of one or more groups; each group sees the changes of those before it.
 The engine is pure: it reads through a `View` and returns its changes as `Effects`. A bad submission
-gets a `Refused`, the same on every node. InvariantViolation (the store contradicts itself) and
+gets a `Rejected`, the same on every node. InvariantViolation (the store contradicts itself) and
 CodecError (a row or group cannot be read) mean that the node must stop.
 """
 
@@ -23,7 +23,7 @@ from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.pins import merged_agents
 from statehouse_server.core.apply.retention.trimming import Trimming
 from statehouse_server.core.apply.sessions import Sessions
-from statehouse_server.core.apply.system_preconditions import access_after, marks_refusal
+from statehouse_server.core.apply.system_preconditions import access_after, check_system_records
 from statehouse_server.core.apply.timers import Timers
 from statehouse_server.core.codec import CodecError, Head, fingerprint
 from statehouse_server.core.keys import Table, agent_key, names, terminated
@@ -33,11 +33,11 @@ from statehouse_server.core.model import (
     Committed,
     Kind,
     Operation,
-    Refused,
+    Rejected,
     Transaction,
 )
 from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import AccessMark
+from statehouse_server.core.system_records.access import AccessRecord
 from statehouse_server.core.validation import shape_fault
 from statehouse_server.core.view import Effects
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from statehouse_server.core.apply.retention.watermarks import Sweep
     from statehouse_server.core.codec import Group, Receipt
-    from statehouse_server.core.model import Answer, Ending, Submission
+    from statehouse_server.core.model import Answer, Expiration, Submission
     from statehouse_server.core.view import Delete, Put, View
 
 
@@ -157,7 +157,7 @@ class Engine:
             transaction = codec.decode_transaction(submission.transaction)
         except CodecError as error:
             return preconditions.invalid(str(error))
-        marked = system_records.has_marks(transaction)
+        marked = system_records.has_system_records(transaction)
         fault = shape_fault(submission, transaction, marked=marked)
         if marked and fault is None and self._level < feature_levels.QUOTA_LEVEL:
             # Earlier releases know no such mark: it must leave as little behind here as there.
@@ -172,7 +172,7 @@ class Engine:
         if marked and transaction.operations[0].action == Action.RENEW:
             return self._renew(transaction.operations[0], time_us, index)
         earlier = self._sessions.find_receipt(submission, transaction)
-        if isinstance(earlier, Refused):
+        if isinstance(earlier, Rejected):
             return earlier
         if earlier is not None:
             return self._repeat_answer(earlier, submission, transaction)
@@ -201,7 +201,7 @@ class Engine:
 
     def _refusal(
         self, transaction: Transaction, read_at: int, index: int, *, marked: bool
-    ) -> Refused | None:
+    ) -> Rejected | None:
         """Checks everything that the state before the transaction decides."""
         commits = self._commits
         refused = None
@@ -215,7 +215,7 @@ class Engine:
         if causes and refused is None:
             refused = preconditions.causes_refusal(causes, commits.commit_ts)
         if marked and refused is None:
-            refused = marks_refusal(transaction, commits)
+            refused = check_system_records(transaction, commits)
         if marked and refused is None and self._erased[0]:
             refused = self._ranges.merge_refusal(transaction)
         return refused
@@ -257,10 +257,15 @@ class Engine:
         """Does what a fork and leases change besides their records."""
         for operation in operations:
             agent_id, key = operation.agent_id, operation.key
-            if not system_records.is_mark(agent_id, key) or agent_id == system_records.CURSORS:
+            if (
+                not system_records.is_system_record(agent_id, key)
+                or agent_id == system_records.CURSORS
+            ):
                 continue
-            mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
-            if isinstance(mark, AccessMark):
+            mark = system_records.decode_system_record(
+                agent_id, key, operation.kind, operation.value
+            )
+            if isinstance(mark, AccessRecord):
                 self._commits.access = access_after(mark, self._commits)
                 continue
             agent = agent_key(operation.namespace, agent_id)
@@ -298,7 +303,7 @@ class Engine:
 
     def _begin_erasure(self, operation: Operation, answer: Committed) -> None:
         agent_id, key = operation.agent_id, operation.key
-        mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
+        mark = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
         agent = agent_key(operation.namespace, agent_id)
         if isinstance(mark, system_records.Erasure):
             job = erasure.new_job(agent, mark, answer.commit_ts, answer.committed_at_us)
@@ -360,7 +365,7 @@ class Engine:
         self._timers.renew_lease(key, index, lease.ttl_us)
         return Committed(commits.commit_ts, time_us, (latest[0],))
 
-    def _end(self, endings: tuple[Ending, ...], time_us: int) -> Answer:
+    def _end(self, endings: tuple[Expiration, ...], time_us: int) -> Answer:
         """Ends values and leases that the leader found expired, where that still holds."""
         operations = []
         for ending in endings:
@@ -373,7 +378,7 @@ class Engine:
         rows = tuple([ActionRow(place, _EXPIRE) for place in range(len(operations))])
         return self._commits.commit(transaction, operations, self._commits.salts, actions=rows)
 
-    def _is_over(self, ending: Ending, agent: bytes, name: str, time_us: int) -> bool:
+    def _is_over(self, ending: Expiration, agent: bytes, name: str, time_us: int) -> bool:
         key, timers = ending.key, self._timers
         if name.startswith(system_records.LEASE):
             lease = timers.lease(key)

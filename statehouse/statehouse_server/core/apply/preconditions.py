@@ -8,7 +8,7 @@ from statehouse_server.core import system_records
 from statehouse_server.core.codec import record_value
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import agent_key, terminated
-from statehouse_server.core.model import Conflict, Expectation, Kind, Refused
+from statehouse_server.core.model import Conflict, Expectation, Kind, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,27 +27,27 @@ _HELD = Expectation.HELD.value
 _TOMBSTONE = Kind.TOMBSTONE.value
 
 
-def invalid(what: str) -> Refused:
-    return Refused(Reason.INVALID_ARGUMENT.value, what)
+def invalid(what: str) -> Rejected:
+    return Rejected(Reason.INVALID_ARGUMENT.value, what)
 
 
-def future(what: str, last: int) -> Refused:
+def future(what: str, last: int) -> Rejected:
     """Refuses a commit_ts after `last`, the last one before this transaction."""
-    return Refused(
+    return Rejected(
         Reason.FUTURE_POINT.value,
         f"{what}, but the last one committed before it is {last}; name that or an earlier one",
     )
 
 
-def op_id_reused(sequence: int) -> Refused:
-    return Refused(
+def op_id_reused(sequence: int) -> Rejected:
+    return Rejected(
         Reason.OP_ID_REUSED.value,
         f"sequence {sequence} was used before, for another transaction; nothing was written: "
         "count sequences up, and give retries the same content",
     )
 
 
-def causes_refusal(causes: tuple[int, ...], last: int) -> Refused | None:
+def causes_refusal(causes: tuple[int, ...], last: int) -> Rejected | None:
     """Refuses causes after `last`, the last commit_ts before this transaction."""
     latest = max(causes)
     return future(f"metadata.caused_by names commit_ts {latest}", last) if latest > last else None
@@ -55,7 +55,7 @@ def causes_refusal(causes: tuple[int, ...], last: int) -> Refused | None:
 
 def conditions_refusal(
     preconditions: Sequence[Precondition], read_at: int, commits: Commits
-) -> Refused | None:
+) -> Rejected | None:
     """Refuses a transaction whose preconditions do not all hold; read_at: as in `Submission`."""
     conflicts = []
     for precondition in preconditions:
@@ -99,24 +99,24 @@ def conflict_of(
     return None if holds else Conflict(precondition, version, commit_ts, exists)
 
 
-def _conflict(conflicts: tuple[Conflict, ...]) -> Refused:
+def _conflict(conflicts: tuple[Conflict, ...]) -> Rejected:
     first = conflicts[0].precondition
     what = f"key {first.key!r} of agent {first.agent_id!r}"
-    if system_records.is_mark(first.agent_id, first.key):
+    if system_records.is_system_record(first.agent_id, first.key):
         what = system_records.display_name(first.agent_id, first.key)
         if first.agent_id[:1] != system_records.PREFIX:
             what += f" of agent {first.agent_id!r}"
     more = f" and {len(conflicts) - 1} more" if len(conflicts) > 1 else ""
-    return Refused(
+    return Rejected(
         Reason.CONFLICT.value,
         f"{what}{more} changed since it was read; nothing was written: read again and retry",
         conflicts,
     )
 
 
-def erasing(agent_id: str) -> Refused:
+def erasing(agent_id: str) -> Rejected:
     """Refuses, for now, to read or write an agent whose values are being erased."""
-    return Refused(
+    return Rejected(
         Reason.OVERLOADED.value,
         f"values of agent {agent_id!r} are being erased; nothing was written: try again in a "
         "moment",
@@ -126,7 +126,7 @@ def erasing(agent_id: str) -> Refused:
 # -- Leases
 
 
-def lease_lost(lease: Operation | Precondition, commits: Commits) -> Refused:
+def lease_lost(lease: Operation | Precondition, commits: Commits) -> Rejected:
     """Refuses somebody whose lease or claim has ended; says who holds it now."""
     what = (
         f"the {system_records.display_name(lease.agent_id, lease.key)} of agent {lease.agent_id!r}"
@@ -134,13 +134,13 @@ def lease_lost(lease: Operation | Precondition, commits: Commits) -> Refused:
     holder = holder_of(lease.namespace, lease.agent_id, lease.key, commits)
     now = f"{holder} holds it now" if holder else "nobody holds it now"
     reason = Reason.STALE_OWNER if lease.key == system_records.LEASE else Reason.LEASE_LOST
-    return Refused(
+    return Rejected(
         reason.value,
         f"{what} has ended, and {now}; nothing was written: take it again, and read what changed",
     )
 
 
-def owner_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
+def owner_refusal(transaction: Transaction, commits: Commits) -> Rejected | None:
     """Refuses writes to an agent that somebody else has claimed.
 
     The preconditions hold: one that names the claim proves that the writer is its holder.
@@ -160,7 +160,7 @@ def owner_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
             continue
         holder = holder_of(namespace, agent_id, system_records.LEASE, commits)
         if holder:
-            return Refused(
+            return Rejected(
                 Reason.STALE_OWNER.value,
                 f"agent {agent_id!r} is claimed by {holder}, and others may only write keys that "
                 f"begin with {INBOX!r}; nothing was written: leave the agent to its owner, or "
@@ -177,6 +177,6 @@ def holder_of(namespace: str, agent_id: str, key: str, commits: Commits) -> str:
     if latest is None or latest[2] == _TOMBSTONE:
         return ""
     value = record_value(commits.records.row(name, latest[1], latest[0]))
-    lease = system_records.mark_of(agent_id, key, latest[2], value)
+    lease = system_records.decode_system_record(agent_id, key, latest[2], value)
     holder = lease.holder if isinstance(lease, system_records.Lease) else ""
     return f"{holder!r} (since commit_ts {latest[1]})"

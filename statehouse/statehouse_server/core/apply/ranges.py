@@ -16,7 +16,7 @@ from statehouse_server.core.apply.erasure import erased_between
 from statehouse_server.core.apply.retention.pins import merged_agents
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, agent_key, number_of, u64
-from statehouse_server.core.model import Conflict, Expectation, Kind, Precondition, Refused
+from statehouse_server.core.model import Conflict, Expectation, Kind, Precondition, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -90,7 +90,7 @@ class Ranges:
         self._events = 0
         """Their sum."""
 
-    def refusal(self, ranges: Sequence[KeyRange], index: int) -> Refused | None:
+    def refusal(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
         """Refuses a transaction that read a range into which somebody wrote; None: nobody did.
 
         index: of its group; each may look through events anew.
@@ -121,7 +121,7 @@ class Ranges:
                 return _busy(one)
         return None
 
-    def merge_refusal(self, transaction: Transaction) -> Refused | None:
+    def merge_refusal(self, transaction: Transaction) -> Rejected | None:
         """Refuses a merge if values of what it merges were erased after it had read them."""
         if self._commits.level < feature_levels.MERGED_ERASURE_LEVEL:
             return None
@@ -203,10 +203,10 @@ class Ranges:
         ]
 
 
-def _changed(one: KeyRange, commit_ts: int, row: EventOperationRow) -> Refused:
+def _changed(one: KeyRange, commit_ts: int, row: EventOperationRow) -> Rejected:
     precondition = Precondition(row.namespace, row.agent_id, row.key, _UNCHANGED, one.commit_ts)
     exists = row.kind != Kind.TOMBSTONE
-    return Refused(
+    return Rejected(
         Reason.CONFLICT.value,
         f"key {system_records.display_name(row.agent_id, row.key)!r} of agent "
         f"{row.agent_id!r} was written after its keys with prefix {one.prefix!r} were read; "
@@ -215,24 +215,24 @@ def _changed(one: KeyRange, commit_ts: int, row: EventOperationRow) -> Refused:
     )
 
 
-def _erased(one: KeyRange) -> Refused:
-    return Refused(
+def _erased(one: KeyRange) -> Rejected:
+    return Rejected(
         Reason.CONFLICT.value,
         f"values that agent {one.agent_id!r} had inherited were erased after its keys with prefix "
         f"{one.prefix!r} were read; nothing was written: read again and retry",
     )
 
 
-def _erased_source(agent_id: str) -> Refused:
-    return Refused(
+def _erased_source(agent_id: str) -> Rejected:
+    return Rejected(
         Reason.CONFLICT.value,
         f"values of agent {agent_id!r} were erased after the merge had read them; nothing was "
         "written: merge again",
     )
 
 
-def _busy(one: KeyRange) -> Refused:
-    return Refused(
+def _busy(one: KeyRange) -> Rejected:
+    return Rejected(
         Reason.CONFLICT.value,
         f"range too busy: since the keys of agent {one.agent_id!r} with prefix {one.prefix!r} were "
         f"read, it had more commits than are kept or looked through (range_events_max = "

@@ -36,7 +36,7 @@ from statehouse_server.core import codec, limits
 from statehouse_server.core.codec import Receipts, Session
 from statehouse_server.core.errors import InvariantViolation, Reason
 from statehouse_server.core.keys import Table, number_of, receipts_key, u64
-from statehouse_server.core.model import Committed, Refused
+from statehouse_server.core.model import Committed, Rejected
 
 if TYPE_CHECKING:
     from statehouse_server.core.codec import Receipt
@@ -66,7 +66,7 @@ class Sessions:
 
     def find_receipt(
         self, submission: Submission, transaction: Transaction
-    ) -> Receipt | Refused | None:
+    ) -> Receipt | Rejected | None:
         """Returns the receipt of an op id, or refuses one that is too old; None: it is new."""
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._session(client_id)
@@ -235,8 +235,8 @@ class Sessions:
                 deletes.append((Table.RECEIPT_GROUPS, u64(index)))
 
 
-def _too_old(sequence: int) -> Refused:
-    return Refused(
+def _too_old(sequence: int) -> Rejected:
+    return Rejected(
         Reason.OP_ID_EXPIRED.value,
         f"the receipt of sequence {sequence} is no longer kept, so nobody knows whether it "
         "was committed; read the state, and use a new client id if it was not",

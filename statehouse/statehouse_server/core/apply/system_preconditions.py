@@ -15,7 +15,7 @@ from statehouse_server.core.feature_levels import (
     OWN_COMMIT_LEVEL,
 )
 from statehouse_server.core.keys import agent_key, escaped, last_name, terminated
-from statehouse_server.core.model import Kind, Refused
+from statehouse_server.core.model import Kind, Rejected
 from statehouse_server.core.system_records import (
     OWN_COMMIT,
     PREFIX,
@@ -27,10 +27,10 @@ from statehouse_server.core.system_records import (
     Removal,
     Rule,
     access,
-    is_mark,
-    mark_of,
+    decode_system_record,
+    is_system_record,
 )
-from statehouse_server.core.system_records.access import AccessMark, Role, User
+from statehouse_server.core.system_records.access import AccessRecord, Role, User
 
 if TYPE_CHECKING:
     from statehouse_server.core.apply.agents import Agents
@@ -41,15 +41,15 @@ _NAMED_MAX = 5
 """Users that a refusal names."""
 
 
-def marks_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
+def check_system_records(transaction: Transaction, commits: Commits) -> Rejected | None:
     """Refuses marks that may not be set now; None: all may."""
     last, agents = commits.commit_ts, commits.agents
     exists: dict[tuple[str, str, str], bool] = {}
     for operation in transaction.operations:
-        if not is_mark(operation.agent_id, operation.key):
+        if not is_system_record(operation.agent_id, operation.key):
             continue
         name = (operation.namespace, operation.agent_id, operation.key)
-        mark = mark_of(*name[1:], operation.kind, operation.value)
+        mark = decode_system_record(*name[1:], operation.kind, operation.value)
         refused = None
         if isinstance(mark, Fork):
             refused = _fork_refusal(operation, mark, commits)
@@ -66,7 +66,7 @@ def marks_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
                 refused = future(f"the erasure ends before commit_ts {mark.before}", last)
         elif isinstance(mark, Rule):
             refused = _rule_refusal(mark, commits)
-        elif isinstance(mark, AccessMark):
+        elif isinstance(mark, AccessRecord):
             refused = _access_refusal(mark, commits)
         elif isinstance(mark, Lease):
             refused = _lease_refusal(operation, mark, exists.get(name), commits)
@@ -88,11 +88,11 @@ def marks_refusal(transaction: Transaction, commits: Commits) -> Refused | None:
     return None
 
 
-def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Refused | None:
+def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Rejected | None:
     last, agents = commits.commit_ts, commits.agents
     namespace, agent_id = operation.namespace, operation.agent_id
     if agents.facts(agent_key(namespace, agent_id)) is not None:
-        return Refused(
+        return Rejected(
             Reason.AGENT_EXISTS.value,
             f"agent {agent_id!r} of namespace {namespace!r} exists, so it cannot begin as "
             f"a fork of {fork.parent_id!r}; give the fork another name, or remove that agent",
@@ -101,14 +101,14 @@ def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Refused
         what = f"the fork {agent_id!r} of agent {fork.parent_id!r} begins at commit_ts"
         return future(f"{what} {fork.commit_ts}", last)
     parent = agent_key(namespace, fork.parent_id)
-    life = agents.life_at(parent, fork.commit_ts)
+    life = agents.generation_at(parent, fork.commit_ts)
     if life is None:
         return _no_agent(namespace, fork, "did not exist then; check its name and namespace")
     ancestry = agents.ancestors(parent, life)
     if ancestry:
         # A fork begins where an ancestor had been written to, so all began with the first of them.
         first, point, _ = ancestry[-1]
-        life = agents.life_at(first, point) or life
+        life = agents.generation_at(first, point) or life
     if life.first_commit_ts > fork.commit_ts:
         return _no_agent(
             namespace, fork, f"begins at commit_ts {life.first_commit_ts}; fork it there or later"
@@ -123,7 +123,7 @@ def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Refused
             "later",
         )
     if len(ancestry) >= limits.FORK_DEPTH_MAX:
-        return Refused(
+        return Rejected(
             Reason.TOO_LARGE.value,
             f"agent {fork.parent_id!r} is a fork of forks, {len(ancestry)} deep, and "
             f"fork_depth_max = {limits.FORK_DEPTH_MAX}; fork one of its ancestors, or copy it",
@@ -142,7 +142,7 @@ def _is_begun(label: Operation, transaction: Transaction, agents: Agents) -> boo
 
 def _lease_refusal(
     operation: Operation, lease: Lease, exists: bool | None, commits: Commits
-) -> Refused | None:
+) -> Rejected | None:
     """exists: as earlier operations of the transaction left it; None: they did not touch it."""
     holder = holder_of(operation.namespace, operation.agent_id, operation.key, commits)
     if exists is None:
@@ -152,24 +152,24 @@ def _lease_refusal(
     if not exists:
         return None
     what = f"the {system_records.display_name(operation.agent_id, operation.key)}"
-    return Refused(
+    return Rejected(
         Reason.LEASE_HELD.value,
         f"{what} of agent {operation.agent_id!r} is held by {holder or 'this transaction'}; wait "
         "until it ends",
     )
 
 
-def _rule_refusal(rule: Rule, commits: Commits) -> Refused | None:
+def _rule_refusal(rule: Rule, commits: Commits) -> Rejected | None:
     if rule.deleted or commits.rules < limits.RETENTION_RULES_MAX:
         return None
-    return Refused(
+    return Rejected(
         Reason.TOO_LARGE.value,
         f"there are {commits.rules} rules of retention, and retention_rules_max = "
         f"{limits.RETENTION_RULES_MAX}; delete some, or let one be for more agents",
     )
 
 
-def access_after(mark: AccessMark, commits: Commits) -> tuple[int, int, int]:
+def access_after(mark: AccessRecord, commits: Commits) -> tuple[int, int, int]:
     """What `Head.access` is once the next commit has set a user or a role."""
     _, admins, lasting = commits.access
     if isinstance(mark, User):
@@ -179,7 +179,7 @@ def access_after(mark: AccessMark, commits: Commits) -> tuple[int, int, int]:
     return commits.commit_ts + 1, admins, lasting
 
 
-def _access_refusal(mark: AccessMark, commits: Commits) -> Refused | None:
+def _access_refusal(mark: AccessRecord, commits: Commits) -> Rejected | None:
     """Refuses unknown roles, and what would lock everybody out."""
     _, admins, lasting = access_after(mark, commits)
     if not admins and not commits.access[1]:
@@ -220,11 +220,11 @@ def _stored_user(name: str, commits: Commits) -> User:
     if latest is None or latest[2] == Kind.TOMBSTONE:
         return User(name)
     value = record_value(commits.records.row(key, latest[1], latest[0]))
-    mark = access.mark_of(access.USERS + name, latest[2], value)
+    mark = access.decode_system_record(access.USERS + name, latest[2], value)
     return mark if isinstance(mark, User) else User(name)
 
 
-def _trimmed_refusal(operation: Operation, mark: Fork | Label, commits: Commits) -> Refused | None:
+def _trimmed_refusal(operation: Operation, mark: Fork | Label, commits: Commits) -> Rejected | None:
     """Refuses to name a point whose state is no longer complete."""
     if not mark.commit_ts or (isinstance(mark, Label) and merged_agent(mark.name) is not None):
         return None
@@ -233,7 +233,7 @@ def _trimmed_refusal(operation: Operation, mark: Fork | Label, commits: Commits)
     if not earliest:
         return None
     agent_id = mark.parent_id if isinstance(mark, Fork) else operation.agent_id
-    return Refused(
+    return Rejected(
         Reason.TRIMMED.value,
         f"the state of agent {agent_id!r} at commit_ts {mark.commit_ts} is no longer kept; name "
         f"commit_ts {earliest} or a later one",
@@ -247,32 +247,32 @@ def _is_there(operation: Operation, commits: Commits) -> bool:
     return latest is not None and latest[2] != Kind.TOMBSTONE
 
 
-def _no_label(operation: Operation, label: Label) -> Refused:
-    return Refused(
+def _no_label(operation: Operation, label: Label) -> Rejected:
+    return Rejected(
         Reason.LABEL_NOT_FOUND.value,
         f"agent {operation.agent_id!r} of namespace {operation.namespace!r} has no label "
         f"{label.name!r} to delete; list its labels",
     )
 
 
-def _nobody(operation: Operation, purpose: str) -> Refused:
-    return Refused(
+def _nobody(operation: Operation, purpose: str) -> Rejected:
+    return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"namespace {operation.namespace!r} has no agent {operation.agent_id!r} to {purpose}; "
         "list its agents",
     )
 
 
-def _unknown_agent(operation: Operation, label: Label) -> Refused:
-    return Refused(
+def _unknown_agent(operation: Operation, label: Label) -> Rejected:
+    return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"agent {operation.agent_id!r} of namespace {operation.namespace!r} was never written to, "
         f"so it has no point to call {label.name!r}; check its name and namespace",
     )
 
 
-def _no_agent(namespace: str, fork: Fork, what: str) -> Refused:
-    return Refused(
+def _no_agent(namespace: str, fork: Fork, what: str) -> Rejected:
+    return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"agent {fork.parent_id!r} of namespace {namespace!r} cannot be forked at commit_ts "
         f"{fork.commit_ts}: it {what}",

@@ -32,7 +32,7 @@ USERS: Final = "user/"
 """Starts the key of a user."""
 ROLES: Final = "role/"
 """Starts the key of a role."""
-BANS: Final = "ban/"
+REVOCATIONS: Final = "ban/"
 """Starts the key of a ban."""
 
 READ: Final = "read"
@@ -133,7 +133,7 @@ class _RoleWithQuota(Struct, frozen=True, gc=False):
     quota: Quota
 
 
-class Ban(Struct, frozen=True, gc=False):
+class Revocation(Struct, frozen=True, gc=False):
     """A certificate that counts no more, or those of somebody from before a moment."""
 
     serial: str = ""
@@ -145,7 +145,7 @@ class Ban(Struct, frozen=True, gc=False):
     """Those that are valid from before this second since 1970."""
 
 
-AccessMark = User | Role | Ban
+AccessRecord = User | Role | Revocation
 
 
 class Access(Struct, frozen=True, gc=False):
@@ -153,7 +153,7 @@ class Access(Struct, frozen=True, gc=False):
 
     changed_at: int = 0
     """The commit_ts of the last change; 0: there are no rules, and nobody is asked."""
-    marks: Mapping[str, AccessMark] = {}
+    marks: Mapping[str, AccessRecord] = {}
     """By key; all but the roles that are built in. One that did not change is the same object."""
 
 
@@ -171,12 +171,12 @@ _decode_role = msgspec.json.Decoder(tuple[Grant, ...] | _RoleWithQuota).decode
 _decode_second = msgspec.json.Decoder(int).decode
 
 
-def operation_of(mark: AccessMark) -> Operation:
+def operation_of(mark: AccessRecord) -> Operation:
     """Returns the operation that stores a user, a role or a ban."""
-    if isinstance(mark, Ban):
+    if isinstance(mark, Revocation):
         value = _encode(mark.began_before_s) if mark.owner else b"null"
         kind, value = (_TOMBSTONE, b"") if mark.deleted else (_JSON, value)
-        return Operation(NAMESPACE, AGENT, BANS + (mark.owner or mark.serial), kind, value)
+        return Operation(NAMESPACE, AGENT, REVOCATIONS + (mark.owner or mark.serial), kind, value)
     key = (USERS if isinstance(mark, User) else ROLES) + mark.name
     if mark.deleted:
         return Operation(NAMESPACE, AGENT, key, _TOMBSTONE, b"")
@@ -195,13 +195,13 @@ def has_quota_or_owner(operation: Operation) -> bool:
     """
     if operation.key.startswith(ROLES):
         return operation.value.startswith(b"{")
-    return operation.key.startswith(BANS) and "/" in operation.key[len(BANS) :]
+    return operation.key.startswith(REVOCATIONS) and "/" in operation.key[len(REVOCATIONS) :]
 
 
-def mark_of(key: str, kind: int, value: bytes) -> AccessMark:
+def decode_system_record(key: str, kind: int, value: bytes) -> AccessRecord:
     """Decodes a user, a role or a ban; ValueError if it is none."""
-    if key.startswith(BANS):
-        return _ban_of(key[len(BANS) :], kind, value)
+    if key.startswith(REVOCATIONS):
+        return _ban_of(key[len(REVOCATIONS) :], kind, value)
     is_user, name, what = key.startswith(USERS), key[len(USERS) :], key.replace("/", " ", 1)
     if not (is_user or key.startswith(ROLES)) or not _is_name(name):
         raise ValueError(
@@ -228,26 +228,26 @@ def mark_of(key: str, kind: int, value: bytes) -> AccessMark:
     return _checked_role(Role(name, parts), what)
 
 
-def _ban_of(serial: str, kind: int, value: bytes) -> Ban:
+def _ban_of(serial: str, kind: int, value: bytes) -> Revocation:
     if _is_owner(serial):
         return _ban_of_earlier(serial, kind, value)
     if not _is_serial(serial) or serial.startswith("0"):
         raise ValueError(f"{serial!r:.80} is no number of a certificate in hexadecimal digits")
     if (kind, value) not in ((_TOMBSTONE, b""), (_JSON, b"null")):
         raise ValueError(f"the ban of {serial} holds something else than null")
-    return Ban(serial, deleted=kind == _TOMBSTONE)
+    return Revocation(serial, deleted=kind == _TOMBSTONE)
 
 
-def _ban_of_earlier(owner: str, kind: int, value: bytes) -> Ban:
+def _ban_of_earlier(owner: str, kind: int, value: bytes) -> Revocation:
     if (kind, value) == (_TOMBSTONE, b""):
-        return Ban(owner=owner, deleted=True)
+        return Revocation(owner=owner, deleted=True)
     try:
         second = _decode_second(value) if kind == _JSON else 0
     except (msgspec.MsgspecError, UnicodeError):
         second = 0
     if not 0 < second <= _SECOND_MAX or _encode(second) != value:
         raise ValueError(f"the ban of earlier certificates of {owner} needs a second since 1970")
-    return Ban(owner=owner, began_before_s=second)
+    return Revocation(owner=owner, began_before_s=second)
 
 
 def _checked_user(user: User, what: str) -> User:

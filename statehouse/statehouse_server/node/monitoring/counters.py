@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records.access import Quota
 
 if TYPE_CHECKING:
@@ -111,8 +111,8 @@ class Counts:
             self.refuse_commit(error)
 
     def refuse_commit(self, error: Exception) -> None:
-        """Counts a commit that ended with a `Failure` or another error."""
-        reason = error.reason if isinstance(error, Failure) else Reason.INTERNAL
+        """Counts a commit that ended with a `RequestError` or another error."""
+        reason = error.reason if isinstance(error, RequestError) else Reason.INTERNAL
         name = outcome_of(reason)
         self.commits[name] = self.commits.get(name, 0) + 1
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records import access
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.authorization import KnownCaller
@@ -108,7 +108,7 @@ class Guard:
         return self.rules().node_token if self._by_token else ""
 
     def judge(self, caller: Caller, path: str, request: Any) -> None:
-        """Refuses a call that the caller may not make; raises Failure.
+        """Refuses a call that the caller may not make; raises RequestError.
 
         request: None for a stream of calls, which are judged one by one.
         """
@@ -119,18 +119,18 @@ class Guard:
             caller.require(NEEDS[path](request))
             if path not in _COMMITS:
                 caller.spend_read()
-        except Failure:
+        except RequestError:
             if not is_stale and (hasattr(request, "consistency") or path in _OF_LEADER):
                 # The leader answers it, and may know a newer rule that allows it.
                 self.backend.require_leading()
             raise
 
     def require_recent_rules(self) -> None:
-        """Refuses stale reads if a revocation may not have arrived here; raises Failure."""
+        """Refuses stale reads if a revocation may not have arrived here; raises RequestError."""
         bound_s, silent_s = self._stale_without_leader_s, self.backend.leader_silent_s()
         if 0 < bound_s < silent_s and self.rules().exist:
             since = "since its start" if silent_s == math.inf else f"for {silent_s:.0f} s"
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_READY,
                 f"this node has heard no leader {since}, and may not know who lost the right to "
                 "read; ask another node, or connect this one to the others again",
@@ -155,14 +155,14 @@ class Guard:
         return None
 
     async def caller(self, context: Context) -> Caller:
-        """Who makes a call; raises Failure if nobody can tell."""
+        """Who makes a call; raises RequestError if nobody can tell."""
         known = self._known_client(context)
         if known is not None:
             return known
         if not self._by_token:
             owner = self.owners.owner(context)
             if not owner:
-                raise Failure(
+                raise RequestError(
                     Reason.NOT_AUTHENTICATED,
                     "the certificate of this client names no user: it needs the URI "
                     "statehouse://user/NAME, or what the setting `names` says",
@@ -175,7 +175,7 @@ class Guard:
         if not self.rules().has_token(caller.digest):
             await self._learn_rules()
         if not self.rules().exist:
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_READY,
                 "this cluster has no users yet; the first comes with the file first-admin in the "
                 "folder of a node's certificate: see `statehousectl secure admin`",
@@ -205,8 +205,8 @@ class Guard:
                         self._answer = clock(), await self._last_commit_ts()
                     _, last = self._answer
                 await self.backend.wait_beyond(last - 1, stale=True)
-        except (Failure, TimeoutError):
-            raise Failure(
+        except (RequestError, TimeoutError):
+            raise RequestError(
                 Reason.NOT_READY,
                 "this node lags behind or hears no leader, and may not know yet who is a user; ask "
                 "another one",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from statehouse_server.core import system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
-from statehouse_server.core.errors import Denied, Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import Denied, LimitExceeded, Reason, RequestError
 from statehouse_server.core.system_records import access
 from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Rights, digest_of
@@ -42,13 +42,13 @@ class Caller:
     is_judged = False
 
     def spend_commit(self, request: CommitRequest) -> None:
-        """Counts a transaction, valid or not; raises Failure if it is one too many."""
+        """Counts a transaction, valid or not; raises RequestError if it is one too many."""
 
     def judge(self, transaction: Transaction) -> None:
-        """Refuses a transaction that needs more than the caller may; raises Failure."""
+        """Refuses a transaction that needs more than the caller may; raises RequestError."""
 
     def spend_read(self) -> None:
-        """Counts a call that is no commit; raises Failure if it is one too many."""
+        """Counts a call that is no commit; raises RequestError if it is one too many."""
 
     def spend_sent(self, size_bytes: int) -> float:
         """Counts a part of an answer; returns how many seconds the next one should wait."""
@@ -56,20 +56,20 @@ class Caller:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Counts a stream without an end while it is open; raises Failure if it is one too many."""
+        """Counts an open watch stream; raises RequestError if it exceeds the quota."""
         yield
 
     def require(self, needs: Iterable[Need]) -> None:
-        """Refuses a call that needs more than the caller may; raises Failure."""
+        """Refuses a call that needs more than the caller may; raises RequestError."""
 
     def require_read(self, namespace: str, agent_id: str) -> None:
-        """Refuses to let the caller read an agent, or without a name all; raises Failure."""
+        """Refuses to let the caller read an agent, or without a name all; raises RequestError."""
 
     def recheck(self) -> None:
-        """Judges a call again if the rules have changed; raises Failure."""
+        """Judges a call again if the rules have changed; raises RequestError."""
 
     def require_recent_rules(self) -> None:
-        """Refuses a stale read if a revocation may not have arrived here; raises Failure."""
+        """Refuses a stale read if a revocation may not have arrived here; raises RequestError."""
 
     def sees(self, namespace: str, agent_id: str) -> bool:
         """Whether the caller may read an agent, or without a name all of them."""
@@ -130,7 +130,7 @@ class KnownCaller(Caller):
     def rights(self) -> Rights | None:
         """What the caller may do now; None: everything, for there are no rules.
 
-        Raises Failure if the user no longer exists.
+        Raises RequestError if the user no longer exists.
         """
         rules = self._guard.rules()
         if rules is not self._rules or self._ends_at_us:
@@ -143,7 +143,7 @@ class KnownCaller(Caller):
             rights, self._ends_at_us = rules.of_token(self.digest)
             if rights is None or 0 < self._ends_at_us <= self._guard.now_us():
                 self._guard.denials.note(client=self._context.peer())
-                raise Failure(
+                raise RequestError(
                     Reason.NOT_AUTHENTICATED,
                     "this token does not count, or no longer; ask an admin for another one: "
                     "statehousectl access token new",
@@ -155,12 +155,14 @@ class KnownCaller(Caller):
         if not rules.exist:
             return None
         if any(rules.banned) and rules.bans(*self._guard.owners.certificate(self._context)):
-            raise Failure(Reason.NOT_AUTHENTICATED, "this certificate is banned; ask for another")
+            raise RequestError(
+                Reason.NOT_AUTHENTICATED, "this certificate is banned; ask for another"
+            )
         if self.user.startswith(f"{NODE}/"):
             return Rights(self.user)
         known = rules.of_user(self.user)
         if known is None:
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_PERMITTED,
                 f"{self.user or 'this client'} is no user of the cluster; an admin can change "
                 f"that: statehousectl access user {self.user or 'NAME'} --role ROLE",
@@ -192,7 +194,7 @@ class KnownCaller(Caller):
     def sees(self, namespace: str, agent_id: str) -> bool:
         try:
             rights = self.rights()
-        except Failure:
+        except RequestError:
             # This user no longer exists, which must not fail the others of a shared answer.
             return False
         return rights is None or rights.may_read(namespace, agent_id)
@@ -210,11 +212,11 @@ class KnownCaller(Caller):
             return ((HEADER, self._header),)
         return ((FOR_USER, self.user),) if self.user else None
 
-    def _denied(self, need: Need) -> Failure:
+    def _denied(self, need: Need) -> RequestError:
         self._guard.denials.note(
             user=self.user, verb=need.verb, scope=need.scope, client=self._context.peer()
         )
-        return Failure(
+        return RequestError(
             Reason.NOT_PERMITTED,
             f"{self.user} may not {need}; an admin can change that: statehousectl access role",
             denied=Denied(self.user, need.verb, need.scope),
@@ -257,7 +259,7 @@ class KnownCaller(Caller):
         self._guard.backend.counts.refuse_by_quota(excess.name)
         self._guard.denials.note(user=self.user, quota=excess.name, client=self._context.peer())
         advice = f"try again in {excess.wait_s:.3f} s" if excess.wait_s else "end another one first"
-        raise Failure(
+        raise RequestError(
             Reason.OVERLOADED,
             f"{self.user} has used up {excess.name} = {excess.maximum}, the quota of a role; "
             f"{advice}",
@@ -340,7 +342,7 @@ class KnownCaller(Caller):
         """Requires that users make themselves the first admin: else there might be none at all."""
         for operation in transaction.operations:
             if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
-                raise Failure(
+                raise RequestError(
                     Reason.INVALID_ARGUMENT,
                     f"the first admin is whoever makes the first rule, and that is you: "
                     f"statehousectl access user {self.user} --role {access.ADMIN}",

@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.feature_levels import ACCESS_LEVEL
 from statehouse_server.core.model import (
     Expectation,
@@ -51,7 +51,7 @@ class FirstAdmin:
         while True:
             try:
                 await self.look()
-            except Failure as failure:
+            except RequestError as failure:
                 # It does not lead any more, or other members run an older release.
                 if failure.message != self._fault:
                     _log.info("The first admin has to wait", reason=failure.message)
@@ -74,7 +74,7 @@ class FirstAdmin:
     async def _propose(self, submission: Submission, digest: str) -> None:
         try:
             await self._backend.commit(submission)
-        except Failure as failure:
+        except RequestError as failure:
             if failure.reason is Reason.INVALID_ARGUMENT:
                 # What the file holds is no digest, and never will be.
                 self._done = digest
@@ -92,7 +92,7 @@ class FirstAdmin:
             return ""
 
     def _submission(self, view: StateView, digest: str) -> Submission:
-        users = [mark for mark, _ in view.access_marks() if isinstance(mark, User)]
+        users = [mark for mark, _ in view.access_records() if isinstance(mark, User)]
         before = next((user for user in users if user.name == ADMIN), User(ADMIN))
         roles, token = tuple(sorted({*before.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
         operation = access.operation_of(User(ADMIN, roles, (*before.tokens, token)))

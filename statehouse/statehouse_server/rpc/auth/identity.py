@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from statehouse import _x509 as certificates
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.permissions import NODE
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Owners:
 def user_of(owner: str, spoken_for: str) -> str:
     """Who makes the call: whose certificate it is, or for whom a node says that it speaks."""
     if spoken_for and not owner.startswith(f"{NODE}/"):
-        raise Failure(
+        raise RequestError(
             Reason.NOT_AUTHENTICATED, f"{owner or 'this client'} is no node, and speaks for nobody"
         )
     return spoken_for or owner

@@ -15,7 +15,7 @@ from statehouse_server.core.system_records.access import (
     ROLES,
     USERS,
     WRITE,
-    Ban,
+    Revocation,
     Role,
     User,
 )
@@ -147,7 +147,7 @@ class AccessRules:
     @cached_property
     def banned(self) -> tuple[frozenset[str], dict[str, int]]:
         """Revoked certificates: numbers, and by owner the second before which they became valid."""
-        bans = [mark for mark in self._marks.values() if isinstance(mark, Ban)]
+        bans = [mark for mark in self._marks.values() if isinstance(mark, Revocation)]
         serials = frozenset(ban.serial for ban in bans if ban.serial)
         return serials, {ban.owner: ban.began_before_s for ban in bans if ban.owner}
 

@@ -180,14 +180,14 @@ def needs_of(transaction: Transaction) -> Iterator[Need]:
     A condition needs the right to read, for its failure tells what is there; so does a sum.
     """
     for operation in transaction.operations:
-        if system_records.is_mark(operation.agent_id, operation.key):
+        if system_records.is_system_record(operation.agent_id, operation.key):
             yield from _of_mark(operation)
             continue
         yield Need(WRITE, operation.namespace, operation.agent_id)
         if operation.action == ADD:
             yield Need(READ, operation.namespace, operation.agent_id)
     for condition in transaction.preconditions:
-        if not system_records.is_mark(condition.agent_id, condition.key):
+        if not system_records.is_system_record(condition.agent_id, condition.key):
             yield Need(READ, condition.namespace, condition.agent_id)
         elif condition.agent_id[:1] != system_records.PREFIX:
             # A lease that must be held, or the version of a label.
@@ -203,7 +203,7 @@ def _of_mark(operation: Operation) -> Iterator[Need]:
     elif agent_id == system_records.RULES:
         yield Need(ADMIN, namespace, "", False)
     elif agent_id == system_records.CURSORS:
-        mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
+        mark = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
         # A deletion names no agent: the caller checks it against the stored cursor.
         if isinstance(mark, system_records.Cursor) and not mark.deleted:
             yield Need(READ, namespace, mark.agent_id, bool(mark.agent_id))
@@ -212,7 +212,9 @@ def _of_mark(operation: Operation) -> Iterator[Need]:
     else:
         yield Need(WRITE, namespace, agent_id)
         if key == system_records.FORK:
-            mark = system_records.mark_of(agent_id, key, operation.kind, operation.value)
+            mark = system_records.decode_system_record(
+                agent_id, key, operation.kind, operation.value
+            )
             yield Need(
                 READ, namespace, mark.parent_id if isinstance(mark, system_records.Fork) else ""
             )

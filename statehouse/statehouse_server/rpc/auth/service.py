@@ -6,8 +6,15 @@ from typing import TYPE_CHECKING
 
 from statehouse_proto.v2 import access_pb2, common_pb2
 
-from statehouse_server.core.errors import Failure, Reason
-from statehouse_server.core.system_records.access import ADMIN, BUILT_IN, VERBS, Ban, Role, User
+from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.system_records.access import (
+    ADMIN,
+    BUILT_IN,
+    VERBS,
+    Revocation,
+    Role,
+    User,
+)
 from statehouse_server.rpc.auth.permissions import Need
 from statehouse_server.rpc.wire import system_records
 
@@ -31,15 +38,15 @@ class AccessService:
             response = access_pb2.ListAccessResponse(served_at=view.commit_ts)
             for name, grants in BUILT_IN.items():
                 response.roles.add(role=system_records.role_to_wire(Role(name, grants)))
-            for mark, record in view.access_marks():
+            for mark, record in view.access_records():
                 facts: dict[str, Any] = {
                     "version": record.version,
                     "commit_ts": record.commit_ts,
                     "committed_at_us": record.committed_at_us,
                 }
-                if isinstance(mark, Ban) and mark.owner:
+                if isinstance(mark, Revocation) and mark.owner:
                     response.banned_earlier.append(system_records.ban_to_wire(mark))
-                elif isinstance(mark, Ban):
+                elif isinstance(mark, Revocation):
                     response.banned.append(mark.serial)
                 elif isinstance(mark, User):
                     response.users.add(user=system_records.user_to_wire(mark), **facts)
@@ -51,7 +58,7 @@ class AccessService:
         self, request: access_pb2.CheckAccessRequest, caller: Caller
     ) -> access_pb2.CheckAccessResponse:
         if request.verb not in VERBS:
-            raise Failure(
+            raise RequestError(
                 Reason.INVALID_ARGUMENT,
                 f"there is no verb {request.verb!r:.40}; use one of {', '.join(VERBS)}",
             )
@@ -59,7 +66,7 @@ class AccessService:
         exact = bool(request.agent_id)
         need = Need(request.verb, request.namespace, request.agent_id, exact)
         with await self._view(request) as view:
-            found = [mark for mark, _ in view.access_marks()]
+            found = [mark for mark, _ in view.access_records()]
             response = access_pb2.CheckAccessResponse(user=name, served_at=view.commit_ts)
         if name != caller.user:
             caller.require([Need(ADMIN)])

@@ -9,7 +9,7 @@ from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server import addresses
 from statehouse_server.core.codec import HASH_BYTES
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.wire import cluster
 
 if TYPE_CHECKING:
@@ -63,7 +63,9 @@ class ClusterService:
         self, request: cluster_pb2.CopyStateRequest
     ) -> AsyncGenerator[cluster_pb2.CopyStateResponse, None]:
         if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
-            raise Failure(Reason.INVALID_ARGUMENT, f"known: a fingerprint has {HASH_BYTES} bytes")
+            raise RequestError(
+                Reason.INVALID_ARGUMENT, f"known: a fingerprint has {HASH_BYTES} bytes"
+            )
         read = self._pacer.start()
         async with aclosing(self._backend.copy_state(frozenset(request.known))) as parts:
             async for part in parts:
@@ -79,7 +81,7 @@ def check_address(field: str, address: str) -> None:
     try:
         addresses.parse(address)
     except ValueError as error:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"{field}: {str(error)[:200]}; give the address where the node listens for its peers",
         ) from None
@@ -87,6 +89,6 @@ def check_address(field: str, address: str) -> None:
 
 def _check_member_name(name: str, *, required: bool) -> None:
     if required and not name:
-        raise Failure(Reason.INVALID_ARGUMENT, "name is empty; name the member, such as n2")
+        raise RequestError(Reason.INVALID_ARGUMENT, "name is empty; name the member, such as n2")
     if len(name) > _MEMBER_NAME_CHARACTERS_MAX or not name.isprintable():
-        raise Failure(Reason.INVALID_ARGUMENT, "name is too long or not printable")
+        raise RequestError(Reason.INVALID_ARGUMENT, "name is too long or not printable")

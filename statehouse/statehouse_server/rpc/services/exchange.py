@@ -19,7 +19,7 @@ from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.auth.requirements import tells_of_agent
 from statehouse_server.rpc.backpressure.replies import Replies
@@ -104,7 +104,7 @@ class Exchange:
             if self._guard is not None:
                 caller = await self._guard.caller(context)
                 self._guard.judge(caller, _EXCHANGE.path, None)
-        except Failure as failure:
+        except RequestError as failure:
             await refuse(context, failure)
         stream = _Stream(self._reads, self._inbox, self._outbox, context, caller)
         self._streams.add(stream)
@@ -138,7 +138,7 @@ class _Stream:
         self._under_way = 0
         self._excess = 0
         """Calls of the last message that were refused by a quota."""
-        self._failure: Failure | None = None
+        self._failure: RequestError | None = None
         self._has_replies = asyncio.Event()
         self._has_room = asyncio.Event()
         self._reading = asyncio.create_task(self._read())
@@ -152,7 +152,7 @@ class _Stream:
             async with deadline:
                 await self._write(deadline)
         except TimeoutError:
-            self._failure = Failure(
+            self._failure = RequestError(
                 Reason.DEADLINE_EXCEEDED,
                 "Exchange: the client reads no replies; start a new stream",
             )
@@ -188,7 +188,7 @@ class _Stream:
                     await asyncio.sleep(pause_s)
                 # The next message may never come, and this one may take megabytes.
                 del payload, rest
-        except Failure as failure:
+        except RequestError as failure:
             # Its traceback would keep the request.
             self._failure = failure.with_traceback(None)
         except (grpc.aio.UsageError, grpc.aio.BaseError):
@@ -341,7 +341,7 @@ def _calls_of(payload: bytes) -> Sequence[bytes]:
     """The calls of a request, encoded: together they may take much more memory."""
     calls: Sequence[bytes] = decoded(state_pb2.EncodedExchangeRequest, payload).calls
     if len(calls) > limits.EXCHANGE_CALLS_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"{len(calls)} calls in one message; at most "
             f"{limits.EXCHANGE_CALLS_MAX} are allowed: split them",
@@ -365,4 +365,4 @@ def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: fl
     if kind == "get_many":
         point_reads.check_get_many(call.get_many)
         return _Read(call_id, kind, call.get_many, started_s)
-    raise Failure(Reason.INVALID_ARGUMENT, f"call {call_id} is of an unknown kind")
+    raise RequestError(Reason.INVALID_ARGUMENT, f"call {call_id} is of an unknown kind")

@@ -16,7 +16,7 @@ from statehouse_proto.v2 import history_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.auth.filtering import hide
@@ -167,7 +167,7 @@ class HistoryService:
         names = request.namespace, request.agent_id, request.key
         validation.check_names(*names)
         if request.version and request.HasField("at"):
-            raise Failure(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+            raise RequestError(Reason.INVALID_ARGUMENT, "version and at exclude each other")
         left = _explained_limit(request.limit)
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
@@ -322,7 +322,7 @@ def _versions(
 ) -> Iterator[VersionRow | None]:
     names, after = (request.namespace, request.agent_id, request.key), request.after_version
     known, last = None, end
-    with suppress(Failure):  # It may be trimmed: then all versions are looked through.
+    with suppress(RequestError):  # It may be trimmed: then all versions are looked through.
         known = view.get_version(*names, after, end) if after else None
     # The commit of that version may have made others, too: it belongs to the range.
     if known is not None and request.newest_first:
@@ -340,14 +340,14 @@ def _versions(
 def _check_verify(request: history_pb2.VerifyRequest) -> None:
     if not request.agent_id:
         if request.namespace:
-            raise Failure(
+            raise RequestError(
                 Reason.INVALID_ARGUMENT,
                 "agent_id is empty; name an agent of the namespace, or leave out both for all",
             )
         return
     validation.check_scope(request.namespace, request.agent_id, "")
     if request.after:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             "after and an agent exclude each other: an agent's events are checked from the first",
         )
@@ -359,7 +359,7 @@ def _with_inputs_cut(row: ExplainedCommit, key: str) -> ExplainedCommit:
 
 def _explained_limit(limit: int) -> int:
     if limit > limits.EXPLAIN_COMMITS_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
             "fewer, and continue from one of them",

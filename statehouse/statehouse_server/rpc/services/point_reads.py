@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import cut_record
@@ -26,7 +26,7 @@ _CONSISTENCIES = (common_pb2.CONSISTENCY_LINEARIZABLE, _STALE)
 def is_stale(consistency: int) -> bool:
     """Whether the request accepts stale state; refuses unknown consistencies."""
     if consistency not in _CONSISTENCIES:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"consistency {consistency} is unknown; use linearizable or stale",
         )
@@ -37,7 +37,7 @@ def check_get(request: state_pb2.GetRequest) -> None:
     """Refuses invalid names, and a version together with a point."""
     validation.check_names(request.namespace, request.agent_id, request.key)
     if request.version and request.HasField("at"):
-        raise Failure(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+        raise RequestError(Reason.INVALID_ARGUMENT, "version and at exclude each other")
 
 
 def get(
@@ -84,7 +84,7 @@ def check_get_many(request: state_pb2.GetManyRequest) -> None:
     """Refuses too many keys and invalid names."""
     count = len(request.keys)
     if count > limits.GET_MANY_KEYS_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"{count} keys in one read; at most {limits.GET_MANY_KEYS_MAX} are allowed: split it",
             limit=LimitExceeded("get_many_keys_max", limits.GET_MANY_KEYS_MAX, count),
@@ -155,7 +155,7 @@ class _Ttls:
 def _check_bytes(size_bytes: int) -> None:
     most = limits.MESSAGE_BYTES_MAX - _MESSAGE_OVERHEAD_BYTES
     if size_bytes > most:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"the records exceed {most} bytes together; read fewer keys at once",
             limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_server.core import validation
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 
 if TYPE_CHECKING:
     from statehouse_proto.v2 import common_pb2
@@ -71,7 +71,7 @@ def check_reached(commit_ts: int, view: StateView) -> None:
 
 def _commit_ts(point: common_pb2.Point) -> int:
     if point.WhichOneof("point") is None:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             "the point is empty; set commit_ts, time_us or label, or leave the point out",
         )
@@ -80,7 +80,7 @@ def _commit_ts(point: common_pb2.Point) -> int:
 
 def _at_commit(commit_ts: int, view: StateView) -> int:
     if commit_ts > view.commit_ts:
-        raise Failure(
+        raise RequestError(
             Reason.FUTURE_POINT,
             f"commit_ts {commit_ts} is in the future; the last commit is {view.commit_ts}",
         )
@@ -89,7 +89,7 @@ def _at_commit(commit_ts: int, view: StateView) -> int:
 
 def _time_us(point: common_pb2.Point) -> int:
     if not 0 <= point.time_us <= _TIME_US_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"time_us is {point.time_us}; it must lie between the years 1970 and 9999",
         )
@@ -98,7 +98,7 @@ def _time_us(point: common_pb2.Point) -> int:
 
 def _check_past(time_us: int, view: StateView, now_us: NowUs) -> None:
     if time_us > max(now_us(), view.committed_at_us):
-        raise Failure(
+        raise RequestError(
             Reason.FUTURE_POINT,
             f"the time {_shown(time_us)} is in the future; ask for a past one",
         )
@@ -111,7 +111,7 @@ def _at_time(time_us: int, view: StateView) -> int:
     begins = "nothing is committed yet"
     if first_us is not None:
         begins = f"history begins at {_shown(first_us)}, with commit_ts 1"
-    raise Failure(
+    raise RequestError(
         Reason.BEFORE_BEGINNING,
         f"the time {_shown(time_us)} is before the first commit: {begins}; "
         "commit_ts 0 is the empty beginning",
@@ -120,14 +120,14 @@ def _at_time(time_us: int, view: StateView) -> int:
 
 def _at_label(name: str, view: StateView, scope: LabelScope) -> int:
     if not (scope.namespace and scope.agent_id):
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"the label {name!r} belongs to an agent: name the namespace and the agent_id",
         )
     validation.check_scope(scope.namespace, scope.agent_id, "")
     commit_ts = view.label(scope.namespace, scope.agent_id, name)
     if commit_ts is None:
-        raise Failure(
+        raise RequestError(
             Reason.LABEL_NOT_FOUND,
             f"agent {scope.agent_id!r} of namespace {scope.namespace!r} has no label {name!r}; "
             f"{_label_names(view, scope)}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.rpc.backpressure.streaming import at_most
 from statehouse_server.rpc.wire.previews import cut_record
 
@@ -41,7 +41,7 @@ def check(queries: Sequence[state_pb2.Query]) -> None:
     """Refuses too many queries, and invalid names."""
     count, most = len(queries), limits.GET_MANY_KEYS_MAX
     if count > most:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"{count} queries in one read; at most {most} are allowed: split it",
             limit=LimitExceeded("get_many_keys_max", most, count),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backpressure import streaming
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S, TURN_S
 from statehouse_server.rpc.services import point_reads, points
@@ -113,7 +113,7 @@ class Reads:
             async with asyncio.timeout(_REACH_S_MAX):
                 await self.backend.wait_beyond(commit_ts - 1, stale=True)
         except TimeoutError:
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_READY,
                 f"this node had applied commit_ts {applied}, and the read asks for {commit_ts} at "
                 "least; ask another node",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from statehouse_proto.v2 import history_pb2
 
 from statehouse_server.core import validation
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.query_results import NextPage
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.auth.filtering import hide_maker
@@ -41,7 +41,7 @@ class RecentActivity:
         names = request.namespace, request.agent_id
         validation.check_scope(*names, "")
         if not 1 <= request.columns <= _COLUMNS_MAX:
-            raise Failure(
+            raise RequestError(
                 Reason.INVALID_ARGUMENT,
                 f"columns is {request.columns}; it must lie between 1 and {_COLUMNS_MAX}",
             )

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records import access
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S
@@ -227,5 +227,5 @@ def _range(
     return start, end
 
 
-def _invalid(message: str) -> Failure:
-    return Failure(Reason.INVALID_ARGUMENT, message)
+def _invalid(message: str) -> RequestError:
+    return RequestError(Reason.INVALID_ARGUMENT, message)

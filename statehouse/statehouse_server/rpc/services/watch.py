@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits, system_records
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.rpc.services.events import EventReader
 from statehouse_server.rpc.wire.events import event_field, replay_response
 
@@ -154,7 +154,7 @@ class Followers:
             except TimeoutError:
                 pass
             except Exception as error:
-                is_lead_lost = isinstance(error, Failure) and not stale
+                is_lead_lost = isinstance(error, RequestError) and not stale
                 for follower in followers:
                     if not (is_lead_lost and follower.stale):
                         follower.fail(error)
@@ -184,7 +184,7 @@ class Followers:
                     size_bytes -= feed.size_bytes
                     try:
                         await self._read_feed(feed, view)
-                    except Failure as failure:
+                    except RequestError as failure:
                         # What this one follows is being erased, say: others go on.
                         feed.fail(failure)
                     size_bytes += feed.size_bytes
@@ -319,7 +319,7 @@ class _Feed:
         self._fields: list[bytes] = []
         self._messages: dict[int, tuple[bytes, int]] = {}
 
-    def fail(self, failure: Failure) -> None:
+    def fail(self, failure: RequestError) -> None:
         """Ends the streams of all who follow this."""
         for follower in self.followers:
             follower.fail(failure)

@@ -15,7 +15,7 @@ from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server import status as lifecycle
 from statehouse_server.core import validation
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.v1 import values
@@ -81,7 +81,7 @@ class V1Gateway:
     async def health(self, request: v1.HealthRequest) -> v1.HealthResponse:
         status = self._backend.status()
         if not lifecycle.can_answer(status.phase, leader_known=self._backend.leader() is not None):
-            raise Failure(
+            raise RequestError(
                 Reason.NOT_READY,
                 f"node {status.name} is {status.phase.value} and knows no leader; try again",
             )
@@ -146,11 +146,11 @@ class V1Gateway:
         unknown_before = staged.outcome_unknown
         try:
             return await self._attempt(staged, caller)
-        except Failure as failure:
+        except RequestError as failure:
             if failure.reason is not Reason.OP_ID_EXPIRED:
                 raise
             if unknown_before:
-                raise Failure(
+                raise RequestError(
                     Reason.OUTCOME_UNKNOWN,
                     "an earlier attempt had no outcome and its receipt has expired; it may or may "
                     "not be committed: read the keys it writes",
@@ -164,7 +164,7 @@ class V1Gateway:
         unknown_before, staged.outcome_unknown = staged.outcome_unknown, True
         try:
             return await self._route.commit(_commit_request(staged), caller)
-        except Failure as failure:
+        except RequestError as failure:
             if failure.reason is not Reason.OUTCOME_UNKNOWN:
                 staged.outcome_unknown = unknown_before
             raise
@@ -273,7 +273,7 @@ class V1Gateway:
         if size_bytes < _THREAD_BYTES_MIN:
             return convert(value)
         if self._converting_bytes and self._converting_bytes + size_bytes > _CONVERTING_BYTES_MAX:
-            raise Failure(
+            raise RequestError(
                 Reason.OVERLOADED,
                 "others read many large values by v1; try again, or use statehouse.v2",
             )

@@ -16,7 +16,7 @@ from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.rpc.auth.authorization import ANYBODY
 from statehouse_server.rpc.auth.requirements import NEEDS
 
@@ -150,7 +150,7 @@ class LeaderRoute:
                         if event is not None:
                             yield event
                 return
-            except Failure as failure:
+            except RequestError as failure:
                 # Its traceback would keep the page meanwhile.
                 await retries.after(failure.with_traceback(None))
 
@@ -218,14 +218,14 @@ class LeaderRoute:
     def _leader_address(self) -> str:
         leader = self._backend.leader()
         if leader is None:
-            raise Failure(Reason.NO_LEADER, "no leader is known here; try again")
+            raise RequestError(Reason.NO_LEADER, "no leader is known here; try again")
         return leader.address
 
 
 def check_size(size_bytes: int) -> None:
     """Refuses a response that exceeds one message: v1 has no pages."""
     if size_bytes > _RESPONSE_BYTES_MAX:
-        raise Failure(
+        raise RequestError(
             Reason.TOO_LARGE,
             f"the response exceeds {_RESPONSE_BYTES_MAX} bytes, and the v1 protocol has no pages; "
             "ask for a narrower prefix, or use statehouse.v2",
@@ -243,7 +243,7 @@ class _Retries:
         self._commits = commits
         self._unknown = False
 
-    async def after(self, failure: Failure) -> None:
+    async def after(self, failure: RequestError) -> None:
         """Returns when the next attempt may start; raises the final failure if there is none."""
         self._unknown = self._unknown or failure.reason in _AMBIGUOUS
         pause_s = _PAUSES_S[min(self._attempts, len(_PAUSES_S) - 1)]
@@ -252,15 +252,17 @@ class _Retries:
         self._attempts += 1
         await asyncio.sleep(pause_s)
 
-    def _final(self, failure: Failure) -> Failure:
+    def _final(self, failure: RequestError) -> RequestError:
         if self._commits and self._unknown:
-            return Failure(
+            return RequestError(
                 Reason.OUTCOME_UNKNOWN,
                 "no response came; it may or may not be committed: commit it again to learn "
                 f"which ({failure.message})",
             )
         if failure.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_LEADER):
-            return Failure(Reason.NO_LEADER, f"no leader answered; try again ({failure.message})")
+            return RequestError(
+                Reason.NO_LEADER, f"no leader answered; try again ({failure.message})"
+            )
         return failure
 
 
@@ -270,6 +272,6 @@ async def repeated(attempt: Callable[[], Awaitable[Any]], *, commits: bool = Fal
     while True:
         try:
             return await attempt()
-        except Failure as failure:
+        except RequestError as failure:
             # Its traceback would keep the response meanwhile.
             await retries.after(failure.with_traceback(None))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -111,7 +111,7 @@ class Staging:
         if self._is_full(share):
             self.sweep(now_s)
         if self._is_full(share):
-            raise Failure(
+            raise RequestError(
                 Reason.OVERLOADED,
                 f"{len(self._open)} transactions are open on this node, {share.transactions} of "
                 "this connection; commit or abort some, or try again later",
@@ -143,7 +143,7 @@ class Staging:
         """Adds a validated operation."""
         staged = self.find(txn_id, now_s)
         if staged.op_id is not None:
-            raise Failure(
+            raise RequestError(
                 Reason.TRANSACTION_FINISHED,
                 f'Transaction "{txn_id}" is being committed and takes no more operations',
             )
@@ -157,7 +157,7 @@ class Staging:
         if not self._has_room(staged.share, size):
             self.sweep(now_s)
         if not self._has_room(staged.share, size):
-            raise Failure(
+            raise RequestError(
                 Reason.OVERLOADED,
                 f"the open transactions of this node hold {self._bytes} bytes, those of this "
                 f"connection {staged.share.size_bytes}; commit or abort some, or try again later",
@@ -187,7 +187,7 @@ class Staging:
         if staged is None:
             return
         if staged.op_id is not None:
-            raise Failure(
+            raise RequestError(
                 Reason.TRANSACTION_FINISHED,
                 f'Transaction "{txn_id}" is being committed and cannot be aborted; '
                 "commit it again to learn its outcome",
@@ -215,21 +215,21 @@ class Staging:
         staged.share.size_bytes -= staged.bytes_staged
         staged.share.transactions -= 1
 
-    def _not_open(self, txn_id: str) -> Failure:
+    def _not_open(self, txn_id: str) -> RequestError:
         shown = txn_id[:64]
         if txn_id not in self._ended:
-            return Failure(
+            return RequestError(
                 Reason.TRANSACTION_NOT_FOUND,
                 f'Transaction not found: "{shown}"; it ended, or was begun on another node: '
                 "begin a new one",
             )
         commit_ts = self._ended[txn_id]
         if commit_ts is None:
-            return Failure(
+            return RequestError(
                 Reason.TRANSACTION_EXPIRED,
                 f'Transaction expired: "{shown}"; begin a new one, with a longer timeout_ms',
             )
-        return Failure(
+        return RequestError(
             Reason.TRANSACTION_FINISHED,
             f'Transaction not found: "{shown}" was committed at {commit_ts} and is no longer '
             "open; begin a new one",
@@ -245,8 +245,8 @@ def _bytes_of(operation: Operation) -> int:
     return names + len(operation.value) + _OPERATION_OVERHEAD_BYTES
 
 
-def _too_large(name: str, maximum: int, actual: int) -> Failure:
-    return Failure(
+def _too_large(name: str, maximum: int, actual: int) -> RequestError:
+    return RequestError(
         Reason.TOO_LARGE,
         f"{name} is {maximum}, this transaction needs {actual}",
         limit=LimitExceeded(name, maximum, actual),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from google.protobuf import struct_pb2
 
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def _plain(message: struct_pb2.Value, path: str) -> object:
 
 def _number(number: float, path: str) -> int | float:
     if not math.isfinite(number):
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"{path[:200]} is {number}, which JSON does not have: store a string or null",
         )
@@ -124,8 +124,8 @@ def _double(number: float, key: str) -> float:
     return double
 
 
-def _unsupported(key: str, what: str) -> Failure:
-    return Failure(
+def _unsupported(key: str, what: str) -> RequestError:
+    return RequestError(
         Reason.INVALID_ARGUMENT,
         f'key "{key[:200]}" holds {what}, which the v1 protocol cannot carry; '
         "read it through statehouse.v2",

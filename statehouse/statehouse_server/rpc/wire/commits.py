@@ -11,7 +11,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core import system_records as core_marks
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import (
     Expectation,
     KeyRange,
@@ -43,9 +43,9 @@ def transaction_from_wire(
     client_id, sequence = op_id.client_id, op_id.sequence
     operations, marked = [], []
     for index in range(len(written)):
-        operation, is_mark = _operation(index, written[index])
+        operation, is_system_record = _operation(index, written[index])
         operations.append(operation)
-        if is_mark:
+        if is_system_record:
             marked.append(index)
     preconditions = []
     if expected:
@@ -76,9 +76,9 @@ def _check_counts(operations: int, preconditions: int, ranges: int) -> None:
         raise _too_many("ranges", limits.TRANSACTION_RANGES_MAX, ranges)
 
 
-def _too_many(parts: str, most: int, count: int) -> Failure:
+def _too_many(parts: str, most: int, count: int) -> RequestError:
     limit = f"transaction_{parts}_max"
-    return Failure(
+    return RequestError(
         Reason.TOO_LARGE,
         f"the number of {parts} is {count}, above {limit} = {most}; split the transaction",
         limit=LimitExceeded(limit, most, count),
@@ -87,18 +87,22 @@ def _too_many(parts: str, most: int, count: int) -> Failure:
 
 def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, bool]:
     """The operation, and whether it is a mark."""
-    value, is_mark = message.value, message.HasField("mark")
+    value, is_system_record = message.value, message.HasField("mark")
     namespace, agent_id, key = message.namespace, message.agent_id, message.key
     which = value.WhichOneof("kind")
     if which == "json":
         action, ttl_us = message.action, message.ttl_us
-        return Operation(namespace, agent_id, key, _JSON, value.json, action, ttl_us), is_mark
+        return Operation(
+            namespace, agent_id, key, _JSON, value.json, action, ttl_us
+        ), is_system_record
     if which == "raw":
         action, ttl_us = message.action, message.ttl_us
-        return Operation(namespace, agent_id, key, _BYTES, value.raw, action, ttl_us), is_mark
-    if is_mark:
+        return Operation(
+            namespace, agent_id, key, _BYTES, value.raw, action, ttl_us
+        ), is_system_record
+    if is_system_record:
         if message.action or message.ttl_us:
-            raise Failure(
+            raise RequestError(
                 Reason.INVALID_ARGUMENT,
                 f"operations[{index}] sets a mark, which has no action and no ttl: leave them out",
             )
@@ -106,7 +110,7 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
     if not message.HasField("value"):
         action, ttl_us = message.action, message.ttl_us
         return Operation(namespace, agent_id, key, _TOMBSTONE, b"", action, ttl_us), False
-    raise Failure(
+    raise RequestError(
         Reason.INVALID_ARGUMENT,
         f"operations[{index}].value holds neither json nor raw; for a delete leave value out",
     )
@@ -117,7 +121,7 @@ def _precondition_of_mark(
 ) -> Precondition | None:
     """The version that the mark must have beforehand, if the request names one."""
     if message.HasField("value"):
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"operations[{index}] has a value and a mark; they are two operations",
         )
@@ -137,14 +141,14 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
         held = Expectation.HELD.value
         return Precondition(message.namespace, message.agent_id, key, held, message.lease)
     else:
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"preconditions[{index}] expects nothing; "
             "set version, absent (to true), unchanged_since or lease",
         )
-    if core_marks.is_mark(message.agent_id, message.key):
+    if core_marks.is_system_record(message.agent_id, message.key):
         # Such a name is valid only if the transaction writes that mark, and then this is redundant.
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT,
             f"preconditions[{index}] names a key with a control character; leave it out",
         )

@@ -100,7 +100,7 @@ def _operation(row: EventOperationRow, value: bytes) -> bytes:
 @lru_cache(maxsize=1024)
 def _names(namespace: str, agent_id: str, key: str) -> bytes:
     """Encodes an operation up to its version; empty for a mark."""
-    if system_records.is_mark(agent_id, key):
+    if system_records.is_system_record(agent_id, key):
         return b""
     parts: list[bytes] = []
     for tag, name in ((b"\x0a", namespace), (b"\x12", agent_id), (b"\x1a", key)):

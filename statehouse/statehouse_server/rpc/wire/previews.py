@@ -64,7 +64,7 @@ def cut_event(event: Event, most: int, whole: str = "") -> Event:
     """The event with `most` bytes of each value; whole: a key whose values are not cut."""
     values = [
         value
-        if row.key == whole or system_records.is_mark(row.agent_id, row.key)
+        if row.key == whole or system_records.is_system_record(row.agent_id, row.key)
         else _cut(row.kind, value, most)
         for row, value in zip(event.rows, event.values, strict=True)
     ]

@@ -10,7 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
@@ -29,10 +29,10 @@ def decoded(kind: type[Message], payload: bytes) -> Any:
         if len(payload) > _SMALL_BYTES:
             _count(payload, 0, len(payload), _messages_in(kind.DESCRIPTOR), 0)
         return kind.FromString(payload)
-    except Failure:
+    except RequestError:
         raise
     except Exception:  # protobuf raises several types for invalid bytes
-        raise Failure(
+        raise RequestError(
             Reason.INVALID_ARGUMENT, f"the request is not a valid {kind.DESCRIPTOR.full_name}"
         ) from None
 
@@ -82,9 +82,9 @@ def _varint(data: bytes, place: int) -> tuple[int, int]:
     raise ValueError("a number is too long")
 
 
-def _too_many() -> Failure:
+def _too_many() -> RequestError:
     most = limits.REQUEST_FIELDS_MAX
-    return Failure(
+    return RequestError(
         Reason.TOO_LARGE,
         f"the request has more than request_fields_max = {most} fields; split it",
         limit=LimitExceeded("request_fields_max", most, most + 1),

@@ -122,7 +122,7 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.trimmed = True
         message.agent_id, message.key = names_to_wire(operation.agent_id, operation.key)
         return
-    if system_records.is_mark(operation.agent_id, operation.key):
+    if system_records.is_system_record(operation.agent_id, operation.key):
         fill_event_mark(message, operation)
         return
     message.agent_id = operation.agent_id

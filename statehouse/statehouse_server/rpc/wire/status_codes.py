@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import grpc
 from statehouse_proto.v2 import common_pb2
 
-from statehouse_server.core.errors import Denied, Failure, LeaderHint, LimitExceeded, Reason
+from statehouse_server.core.errors import Denied, LeaderHint, LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Conflict, Expectation, Precondition
 from statehouse_server.rpc.wire import system_records
 
@@ -64,7 +64,7 @@ CODES: Mapping[Reason, grpc.StatusCode] = {
 """Each reason's gRPC code; never UNKNOWN."""
 
 
-def text_of(failure: Failure) -> str:
+def text_of(failure: RequestError) -> str:
     """The message, cut to fit into a header."""
     # A quoted name may contain a lone surrogate, which cannot be encoded.
     text = failure.message.encode("utf-8", "replace")
@@ -73,12 +73,12 @@ def text_of(failure: Failure) -> str:
     return text.decode("utf-8", "ignore")
 
 
-def details_of(failure: Failure) -> bytes:
+def details_of(failure: RequestError) -> bytes:
     """Serialized statehouse.v2.ErrorDetails, the value of `DETAILS_KEY`."""
     return details_message(failure).SerializeToString()
 
 
-def details_message(failure: Failure) -> common_pb2.ErrorDetails:
+def details_message(failure: RequestError) -> common_pb2.ErrorDetails:
     """The details that accompany the gRPC code."""
     details = common_pb2.ErrorDetails(
         message=text_of(failure),
@@ -138,7 +138,9 @@ def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
     return message
 
 
-def failure_from_wire(code: grpc.StatusCode, text: str, details: bytes | None) -> Failure | None:
+def failure_from_wire(
+    code: grpc.StatusCode, text: str, details: bytes | None
+) -> RequestError | None:
     """The failure another node sent; None if the details are missing or not ours."""
     if details is None:
         return None
@@ -150,7 +152,7 @@ def failure_from_wire(code: grpc.StatusCode, text: str, details: bytes | None) -
     leader = sent.leader if sent.HasField("leader") else None
     limit = sent.limit if sent.HasField("limit") else None
     denied = sent.denied if sent.HasField("denied") else None
-    return Failure(
+    return RequestError(
         reason,
         sent.message or text or code.name,
         leader=None if leader is None else LeaderHint(leader.name, leader.address, leader.term),

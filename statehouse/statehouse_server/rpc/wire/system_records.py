@@ -8,15 +8,15 @@ from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Action, Expectation, Kind, Operation, Precondition
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
 from statehouse_server.core.system_records.access import (
     NAMESPACE,
     NO_QUOTA,
-    Ban,
     Grant,
     Quota,
+    Revocation,
     Role,
     Token,
     User,
@@ -24,7 +24,7 @@ from statehouse_server.core.system_records.access import (
 
 if TYPE_CHECKING:
     from statehouse_server.core.model import EventOperation
-    from statehouse_server.core.system_records import Mark
+    from statehouse_server.core.system_records import SystemRecord
 
 
 def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
@@ -74,7 +74,7 @@ def precondition_from_wire(
     return None
 
 
-def _mark(message: state_pb2.Mark) -> Mark:
+def _mark(message: state_pb2.Mark) -> SystemRecord:
     if message.HasField("label"):
         return Label(message.label.name, message.label.commit_ts)
     if message.HasField("fork"):
@@ -95,7 +95,7 @@ def _mark(message: state_pb2.Mark) -> Mark:
         return User(user.name, tuple(user.roles), tuple(tokens), user.deleted)
     if message.HasField("ban"):
         ban = message.ban
-        return Ban(ban.serial, ban.deleted, ban.owner, ban.began_before_s)
+        return Revocation(ban.serial, ban.deleted, ban.owner, ban.began_before_s)
     if message.HasField("role"):
         role = message.role
         grants = [
@@ -111,7 +111,7 @@ def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation
     """Fills in the agent and the mark that an operation stored."""
     if operation.namespace == NAMESPACE:
         message.namespace = ""
-    mark = system_records.mark_of(
+    mark = system_records.decode_system_record(
         operation.agent_id, operation.key, operation.kind, operation.value
     )
     message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
@@ -120,14 +120,14 @@ def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation
 
 def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
     """Agent and key for messages without a field for marks, which describe a mark in words."""
-    if not system_records.is_mark(agent_id, key):
+    if not system_records.is_system_record(agent_id, key):
         return agent_id, key
     return "" if agent_id[:1] == system_records.PREFIX else agent_id, system_records.display_name(
         agent_id, key
     )
 
 
-def _mark_to_wire(mark: Mark) -> state_pb2.Mark:
+def _mark_to_wire(mark: SystemRecord) -> state_pb2.Mark:
     if isinstance(mark, Label):
         label = state_pb2.LabelMark(name=mark.name, commit_ts=mark.commit_ts)
         return state_pb2.Mark(label=label)
@@ -146,7 +146,7 @@ def _mark_to_wire(mark: Mark) -> state_pb2.Mark:
         return state_pb2.Mark(rule=rule_to_wire(mark))
     if isinstance(mark, User):
         return state_pb2.Mark(user=user_to_wire(mark))
-    if isinstance(mark, Ban):
+    if isinstance(mark, Revocation):
         return state_pb2.Mark(ban=ban_to_wire(mark))
     if isinstance(mark, Role):
         return state_pb2.Mark(role=role_to_wire(mark))
@@ -180,9 +180,9 @@ def role_to_wire(role: Role) -> state_pb2.RoleMark:
     return state_pb2.RoleMark(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
 
 
-def ban_to_wire(ban: Ban) -> state_pb2.BanMark:
+def ban_to_wire(ban: Revocation) -> state_pb2.BanMark:
     return state_pb2.BanMark(**structs.asdict(ban))
 
 
-def _invalid(message: str) -> Failure:
-    return Failure(Reason.INVALID_ARGUMENT, message)
+def _invalid(message: str) -> RequestError:
+    return RequestError(Reason.INVALID_ARGUMENT, message)

@@ -25,7 +25,7 @@ from threading import RLock
 
 import msgspec
 
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
 _FILE = "current.json"
 _FORMAT = 2
@@ -52,7 +52,7 @@ class StoreDirectory:
     """The directory of a store; changes are durable when their method returns."""
 
     def __init__(self, path: Path) -> None:
-        """Reads or creates the directory. Raises StoreRefused."""
+        """Reads or creates the directory. Raises StoreOpenError."""
         self.path = path
         self._lock = RLock()
         """One change at a time: another thread notes erasures."""
@@ -62,7 +62,7 @@ class StoreDirectory:
             # After a failed sync, Linux shows contents that are on no disk: write them again.
             self._write()
         elif any(path.glob("db-*")):
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"{path} holds a database but {_FILE}, which names it, is missing; put it back, "
                 f"or {REPLACE_MEMBER}"
             )
@@ -134,7 +134,7 @@ class StoreDirectory:
             sync_directory(self.path)
             sync_directory(source.parent)
         except OSError as error:
-            raise StoreFailed(f"cannot move {source} to {target}: {error}") from error
+            raise StoreFailedError(f"cannot move {source} to {target}: {error}") from error
         return target
 
     def switch(self, durable_index: int) -> None:
@@ -159,7 +159,7 @@ class StoreDirectory:
             os.replace(aside, file)
             sync_directory(self.path)
         except OSError as error:
-            raise StoreFailed(f"cannot write {file}: {error}; this node stops") from error
+            raise StoreFailedError(f"cannot write {file}: {error}; this node stops") from error
         self._current = current
 
     def _remove_others(self) -> None:
@@ -169,7 +169,7 @@ class StoreDirectory:
 
 
 def database_in_use(path: Path) -> Path:
-    """The database of the store in `path`; nothing there is changed. Raises StoreRefused."""
+    """The database of the store in `path`; nothing there is changed. Raises StoreOpenError."""
     return path / f"db-{_read(path / _FILE).generation}"
 
 
@@ -177,11 +177,11 @@ def _read(file: Path) -> _Current:
     try:
         current = msgspec.json.decode(file.read_bytes(), type=_Current)
     except (OSError, msgspec.MsgspecError, UnicodeError) as error:
-        raise StoreRefused(f"{file} cannot be read: {error}; {REPLACE_MEMBER}") from error
+        raise StoreOpenError(f"{file} cannot be read: {error}; {REPLACE_MEMBER}") from error
     if current.checksum != current.sum():
-        raise StoreRefused(f"{file} is damaged: its checksum is wrong; {REPLACE_MEMBER}")
+        raise StoreOpenError(f"{file} is damaged: its checksum is wrong; {REPLACE_MEMBER}")
     if current.format not in (_OUTDATED, _FORMAT):
-        raise StoreRefused(
+        raise StoreOpenError(
             f"{file} has format {current.format}, and this program knows {_FORMAT} only; "
             "run the version that wrote it"
         )

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import google_crc32c
 
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreRefused
+from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreOpenError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,7 +31,7 @@ _NAME = re.compile(rb"MANIFEST-\d+\n")
 
 
 def manifest_is_whole(database: Path) -> bool:
-    """Whether all records are readable; False if only the end is not. StoreRefused: damage."""
+    """Whether all records are readable; False if only the end is not. StoreOpenError: damage."""
     file = _manifest(database)
     try:
         content = file.read_bytes()
@@ -89,8 +89,8 @@ def _is_record(content: bytes, place: int) -> bool:
     return checksum == _masked(google_crc32c.value(content[place + _HEADER.size - 1 : end]))
 
 
-def _damaged(file: Path, what: str) -> StoreRefused:
-    return StoreRefused(f"{file} is damaged: {what}; {REPLACE_MEMBER}")
+def _damaged(file: Path, what: str) -> StoreOpenError:
+    return StoreOpenError(f"{file} is damaged: {what}; {REPLACE_MEMBER}")
 
 
 def _masked(checksum: int) -> int:

@@ -32,7 +32,12 @@ from statehouse_server.core.model import Kind
 from statehouse_server.logs import Log
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.opening import EARLIER_FORMAT, check_files
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused, lost
+from statehouse_server.storage.table_rows import (
+    REPLACE_MEMBER,
+    StoreFailedError,
+    StoreOpenError,
+    lost,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,7 +52,7 @@ _NAMES_OF_A_KEY = 3
 
 
 def migrate(path: Path, least_index: int = 0) -> None:
-    """Migrates the database in `path`. Raises StoreRefused.
+    """Migrates the database in `path`. Raises StoreOpenError.
 
     least_index: the applied index that it must have.
     """
@@ -58,8 +63,8 @@ def migrate(path: Path, least_index: int = 0) -> None:
             _log.info("Converting the data of release 0.1.0", database=path)
             _migrate(database)
             _log.info("Converted the data of release 0.1.0")
-    except (StoreFailed, CodecError) as error:
-        raise StoreRefused(
+    except (StoreFailedError, CodecError) as error:
+        raise StoreOpenError(
             f"the database in {path} is damaged: {error}; {REPLACE_MEMBER}"
         ) from error
     finally:
@@ -119,7 +124,7 @@ def _pin(database: Database, writer: _Writer, agents: Agents, key: bytes) -> Non
     _, agent_id, name = names(key)
     for place, row in reversed(list(database.forward(Table.RECORDS, key, key))):
         kind, _ = codec.decode_record_header(row)
-        mark = system_records.mark_of(agent_id, name, kind, codec.record_value(row))
+        mark = system_records.decode_system_record(agent_id, name, kind, codec.record_value(row))
         if isinstance(mark, system_records.Fork | system_records.Label) and mark.commit_ts:
             points = pins.points_of(agents, agent_of(key), mark, level=1)
             for one in pins.rows_of(points, key, record_place(place)[0]):

@@ -6,7 +6,10 @@ import shutil
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, feature_levels
-from statehouse_server.core.apply.retention.watermarks import decode_fold, is_fold
+from statehouse_server.core.apply.retention.watermarks import (
+    decode_compacted_range,
+    is_compacted_range,
+)
 from statehouse_server.core.codec import (
     GENESIS,
     HASH_BYTES,
@@ -26,7 +29,7 @@ from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse_server.storage.database import WRITTEN_BY_READERS, Database
 from statehouse_server.storage.files.directory import StoreDirectory, database_in_use
 from statehouse_server.storage.files.manifest import manifest_is_whole
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailed, StoreRefused
+from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,7 +61,7 @@ def make_database(directory: StoreDirectory) -> None:
 def open_database(
     path: Path, least_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
 ) -> tuple[Database, State, bytes]:
-    """Opens a database and reads its position and configuration. Raises StoreRefused.
+    """Opens a database and reads its position and configuration. Raises StoreOpenError.
 
     least_index: the applied index that it must have; with less it has lost data. reserve_bytes:
     as for `Database`.
@@ -67,7 +70,7 @@ def open_database(
     database = Database(path, reserve_bytes=reserve_bytes)
     try:
         return database, *_read(database, least_index)
-    except StoreRefused:
+    except StoreOpenError:
         database.release()
         raise
 
@@ -89,7 +92,7 @@ def check_files(path: Path, least_index: int, formats: Sequence[int] = (STORE_FO
 
 
 def read_state(path: Path, formats: Sequence[int] = (STORE_FORMAT,)) -> tuple[State, bytes]:
-    """Position and configuration of a database that nobody uses; StoreRefused."""
+    """Position and configuration of a database that nobody uses; StoreOpenError."""
     database = Database(path, read_only=True)
     try:
         return _read(database, 0, formats)
@@ -100,30 +103,30 @@ def read_state(path: Path, formats: Sequence[int] = (STORE_FORMAT,)) -> tuple[St
 def _read(
     database: Database, least_index: int, formats: Sequence[int] = (STORE_FORMAT,)
 ) -> tuple[State, bytes]:
-    """Reads position and configuration; StoreRefused for a foreign or damaged database."""
+    """Reads position and configuration; StoreOpenError for a foreign or damaged database."""
     try:
         version = database.get(Table.META, META_FORMAT)
         if version not in [str(known).encode() for known in formats]:
             shown = "none" if version is None else repr(version.decode(errors="replace"))
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"the database in {database.path} has format {shown}, and this program knows "
                 f"{STORE_FORMAT} only; run the version that wrote it"
             )
         row = database.get(Table.META, META_STATE)
         configuration = database.get(Table.META, META_CONFIGURATION)
         if row is None or configuration is None:
-            raise StoreRefused(f"the database in {database.path} does not say what it holds")
+            raise StoreOpenError(f"the database in {database.path} does not say what it holds")
         state = codec.decode_state(row)
         if state.index < least_index:
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"the database in {database.path} holds what was applied up to entry "
                 f"{state.index}, but {least_index} was durable before: {REPLACE_MEMBER}"
             )
         if state.head.level > feature_levels.FEATURE_LEVEL:
-            raise StoreRefused(f"{database.path}: {feature_levels.outdated(state.head.level)}")
+            raise StoreOpenError(f"{database.path}: {feature_levels.outdated(state.head.level)}")
         _check_head(database, state.head)
-    except (StoreFailed, CodecError) as error:
-        raise StoreRefused(f"the database in {database.path} is damaged: {error}") from error
+    except (StoreFailedError, CodecError) as error:
+        raise StoreOpenError(f"the database in {database.path} is damaged: {error}") from error
     return state, configuration
 
 
@@ -133,7 +136,7 @@ def _check_head(database: Database, head: Head) -> None:
     found = GENESIS if last is None else last[1][:HASH_BYTES]
     commit_ts = 0 if last is None else number_of(last[0])
     if commit_ts != head.commit_ts or found != head.chain_hash:
-        raise StoreRefused(
+        raise StoreOpenError(
             f"the database in {database.path} ends at commit_ts {commit_ts}, but says it holds "
             f"{head.commit_ts}; {REPLACE_MEMBER}"
         )
@@ -143,12 +146,14 @@ def _check_dense(database: Database, head: Head) -> None:
     """Checks that no event is missing; other tables are flushed together with events."""
     expected = 1
     for key, row in database.forward(Table.EVENTS, b"", b""):
-        first = decode_fold(key, row).first if is_fold(row) else number_of(key)
+        first = (
+            decode_compacted_range(key, row).first if is_compacted_range(row) else number_of(key)
+        )
         if first != expected:
             break
         expected = number_of(key) + 1
     if expected <= head.commit_ts:
-        raise StoreRefused(
+        raise StoreOpenError(
             f"the database in {database.path} has lost the event of commit_ts {expected}; "
             f"{REPLACE_MEMBER}"
         )
@@ -168,5 +173,5 @@ def examine(directory: Path, scratch: Path) -> tuple[State, bytes]:
             (scratch / file.name).symlink_to(file)
     try:
         return read_state(scratch, (EARLIER_FORMAT, STORE_FORMAT))
-    except StoreRefused as error:
-        raise StoreRefused(str(error).replace(str(scratch), str(source))) from error
+    except StoreOpenError as error:
+        raise StoreOpenError(str(error).replace(str(scratch), str(source))) from error

@@ -22,17 +22,17 @@ from statehouse_server.core.apply.retention import pins
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     SWEEP,
-    Reach,
-    decode_fold,
-    encode_reach,
-    fold_at,
-    is_fold,
+    TrimWatermark,
+    compacted_range_at,
+    decode_compacted_range,
+    encode_watermark,
+    is_compacted_range,
     is_trimmed,
-    reach_of,
+    watermark_of,
 )
 from statehouse_server.core.apply.timers import encode_lease, expiry_key
 from statehouse_server.core.codec import HASH_BYTES, CodecError
-from statehouse_server.core.generations import AgentFacts
+from statehouse_server.core.generations import AgentGeneration
 from statehouse_server.core.keys import (
     META_STATE,
     PLACE_BYTES,
@@ -54,7 +54,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import access
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.mvcc.trims import last_by
-from statehouse_server.storage.table_rows import StoreFailed, StoreRefused, lost
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, lost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -79,7 +79,7 @@ def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:
     """Takes back all commits after this one, or after this time.
 
     Returns the rules of retention, each with its namespace, that have trimmed what stays and are no
-    longer known. Raises StoreRefused if the point cannot be restored; discard the database then.
+    longer known. Raises StoreOpenError if the point cannot be restored; discard the database then.
     """
     database = Database(path)
     try:
@@ -91,8 +91,8 @@ def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:
         rules = _Rewinding(database, at).run()
         database.sync()
         return rules
-    except (StoreFailed, CodecError) as error:
-        raise StoreRefused(f"the database in {path} is damaged: {error}") from error
+    except (StoreFailedError, CodecError) as error:
+        raise StoreOpenError(f"the database in {path} is damaged: {error}") from error
     finally:
         database.release()
 
@@ -115,15 +115,15 @@ class _Rewinding:
     def run(self) -> list[tuple[str, Rule]]:
         state = codec.decode_state(self._database.get(Table.META, META_STATE) or b"")
         self._check(state)
-        while (fold := fold_at(self._database, self._last)) is not None:
+        while (fold := compacted_range_at(self._database, self._last)) is not None:
             # Where no version is missing, trimmed commits wrote nothing: it was the same before.
             self._last = fold.first - 1
         # The newest first: of an agent's lives, the one to bring back is found last.
         commit_ts = state.head.commit_ts
         while commit_ts > self._last:
             row = self._event_row(commit_ts)
-            if is_fold(row):
-                fold = decode_fold(u64(commit_ts), row)
+            if is_compacted_range(row):
+                fold = decode_compacted_range(u64(commit_ts), row)
                 self._deletes.append((Table.EVENTS, u64(commit_ts)))
                 self._deletes.append((Table.TIMES, u64(fold.committed_at_us)))
                 commit_ts = fold.first
@@ -144,22 +144,22 @@ class _Rewinding:
     def _check(self, state: State) -> None:
         head, last = state.head, self._last
         if not 0 < last <= head.commit_ts:
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"there is no commit {last or 'so early'}: the history has 1 to {head.commit_ts}"
             )
         if head.erasures:
-            raise StoreRefused(
+            raise StoreOpenError(
                 "an erasure was in progress when the backup was taken: restore all of it, or use "
                 "another backup"
             )
         if head.erased[0] > last:
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"values were erased after commit {last}, and nothing brings them back: restore "
                 f"all, or commit {head.erased[0]} or a later one"
             )
-        whole_from = reach_of(self._database, EVERYTHING).state
+        whole_from = watermark_of(self._database, EVERYTHING).state
         if last < whole_from:
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"a rule of retention removed some of what was there at commit {last}: restore "
                 f"commit {whole_from} or a later one"
             )
@@ -230,7 +230,9 @@ class _Rewinding:
         commit_ts, _ = record_place(found[0])
         kind, _ = codec.decode_record_header(found[1])
         _, agent_id, name = names(key)
-        mark = system_records.mark_of(agent_id, name, kind, codec.record_value(found[1]))
+        mark = system_records.decode_system_record(
+            agent_id, name, kind, codec.record_value(found[1])
+        )
         if not isinstance(mark, system_records.Fork | system_records.Label) or not mark.commit_ts:
             return
         points = pins.points_of(agents, agent, mark, self._event(commit_ts).level)
@@ -242,15 +244,15 @@ class _Rewinding:
             and life is not None
             and commit_ts > life.removed_at
         ):
-            raise StoreRefused(
+            raise StoreOpenError(
                 f"a rule of retention removed values that the fork {agent_id!r} still inherited at "
                 f"commit {self._last}: restore commit {self._removed_at[agent]} or a later one"
             )
 
     def _is_complete(self, agents: Agents, agent: bytes, point: int) -> bool:
         """Whether none of the versions that an agent had at a point is trimmed."""
-        life = agents.life_at(agent, point)
-        if life is None or point >= reach_of(self._database, agent).state:
+        life = agents.generation_at(agent, point)
+        if life is None or point >= watermark_of(self._database, agent).state:
             return True
         for key, _ in self._database.forward(Table.LATEST, agent + b"\x00", agent):
             found = self._last_record(key, point)
@@ -268,23 +270,25 @@ class _Rewinding:
 
         Only events that wrote nothing can be among them, and those count for no namespace.
         """
-        reach = reach_of(self._database, EVERYTHING)
+        reach = watermark_of(self._database, EVERYTHING)
         if reach.events <= self._last:
             return
         spaces = [key for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")]
-        events = max(reach_of(self._database, key).events for key in spaces)
+        events = max(watermark_of(self._database, key).events for key in spaces)
         for key, row in self._database.backward(Table.EVENTS, u64(self._last), b""):
-            if is_fold(row) or number_of(key) <= events:
+            if is_compacted_range(row) or number_of(key) <= events:
                 events = max(events, number_of(key))
                 break
-        self._puts.append((Table.TRIMMED, EVERYTHING, encode_reach(Reach(events, reach.state))))
+        self._puts.append(
+            (Table.TRIMMED, EVERYTHING, encode_watermark(TrimWatermark(events, reach.state)))
+        )
 
     def _count_rules(self) -> int:
         spaces = [key + _RULES for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")]
         return sum(1 for rules in spaces for _ in self._database.forward(Table.LIVE, rules, rules))
 
     def _forgotten_rules(self) -> list[tuple[str, Rule]]:
-        if not reach_of(self._database, EVERYTHING).events:
+        if not watermark_of(self._database, EVERYTHING).events:
             return []
         gone = [key for key in sorted(self._rules) if not self._database.get(Table.LATEST, key)]
         named = [names(key) for key in gone]
@@ -303,7 +307,7 @@ class _Rewinding:
             if found is None:
                 raise lost(self._last)
             kind, value = Kind.JSON.value, codec.record_value(found[1])
-            user = access.mark_of(last_name(key, len(agent)), kind, value)
+            user = access.decode_system_record(last_name(key, len(agent)), kind, value)
             if isinstance(user, access.User):
                 admins, lasting = admins + user.is_admin, lasting + user.is_lasting_admin
         return self._last if admins else 0, admins, lasting
@@ -398,7 +402,7 @@ class _Rewinding:
         if began is not None and number_of(began) > self._last:
             self._deletes.append((Table.NAMESPACES, namespace))
 
-    def _life(self, agent: bytes) -> AgentFacts | None:
+    def _life(self, agent: bytes) -> AgentGeneration | None:
         """The life that an agent had at the last commit that stays, or its removal before."""
         ended = self._database.first(Table.LIVES, agent + u64(self._last + 1))
         if ended is not None and ended[0][:-8] == agent:
@@ -412,7 +416,7 @@ class _Rewinding:
             return life
         if not life.removed_at:
             return None
-        return AgentFacts(0, removed_at=life.removed_at, version=life.version)
+        return AgentGeneration(0, removed_at=life.removed_at, version=life.version)
 
 
 def _expiries(event: EventBody) -> Iterator[tuple[bytes, int]]:

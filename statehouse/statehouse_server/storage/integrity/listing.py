@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec
-from statehouse_server.core.apply.retention.watermarks import EVERYTHING, is_trimmed, reach_of
+from statehouse_server.core.apply.retention.watermarks import EVERYTHING, is_trimmed, watermark_of
 from statehouse_server.core.keys import (
     PLACE_BYTES,
     Table,
@@ -81,9 +81,9 @@ class Listing:
         place = record_key(key, commit_ts, version)
         if found is not None and found[0] == place and not is_trimmed(found[1]):
             # The last value of an agent that was removed may be erased: it is listed as it was.
-            return codec.decode_record_header(codec.record_facts(found[1]))[0] == kind
+            return codec.decode_record_header(codec.record_summary(found[1]))[0] == kind
         # Only of a key that was deleted, or whose agent was removed, the last record is trimmed.
-        return reach_of(self._rows, EVERYTHING).events > 0 and (
+        return watermark_of(self._rows, EVERYTHING).events > 0 and (
             kind == _TOMBSTONE or next_removal(self._rows, agent_of(key), commit_ts) > 0
         )
 

@@ -6,7 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from statehouse_server.storage.integrity.verification import Verification
-from statehouse_server.storage.integrity.verified_reads import Known, Proving
+from statehouse_server.storage.integrity.verified_reads import Known, ReadVerifier
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -65,14 +65,14 @@ class ProofReads:
         """Proves which keys an agent holds; from then on, all that this view reads is checked.
 
         keys: only these will be read, as they are now; empty: anything. commit_ts, chain_hash: a
-        commit that history must hold. Yields None now and then. Raises Failure with the reason
+        commit that history must hold. Yields None now and then. Raises RequestError with the reason
         REWRITTEN if anything is not what was committed.
         """
         self._records.guard = self._proving
         return self._proving.prove((namespace, agent_id), keys, Known(commit_ts, chain_hash))
 
     @cached_property
-    def _proving(self) -> Proving:
-        return Proving(
+    def _proving(self) -> ReadVerifier:
+        return ReadVerifier(
             self._rows, self._events, self._lineage, self._proven, self.commit_ts, self.chain_head
         )

@@ -12,7 +12,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.apply.retention.watermarks import decode_fold, is_fold
+from statehouse_server.core.apply.retention.watermarks import (
+    decode_compacted_range,
+    is_compacted_range,
+)
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
 from statehouse_server.core.keys import (
     PLACE_BYTES,
@@ -75,7 +78,7 @@ class Rules:
 
     def _has_event(self, name: str, commit_ts: int) -> bool:
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if row is None or is_fold(row) or not self._fits(row, commit_ts):
+        if row is None or is_compacted_range(row) or not self._fits(row, commit_ts):
             return False
         with suppress(CodecError):
             operations = codec.decode_event(row).operations
@@ -92,6 +95,6 @@ class Rules:
         after = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
         if after is None:
             return True
-        if is_fold(after[1]):
-            return decode_fold(*after).previous_hash == its_hash
+        if is_compacted_range(after[1]):
+            return decode_compacted_range(*after).previous_hash == its_hash
         return event_hash(its_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]

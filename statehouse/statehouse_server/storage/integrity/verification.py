@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
-    decode_fold,
-    fold_at,
+    compacted_range_at,
+    decode_compacted_range,
     is_bare,
-    is_fold,
+    is_compacted_range,
     is_trimmed,
-    reach_of,
+    watermark_of,
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
 from statehouse_server.core.keys import PLACE_BYTES, Table, record_key, record_place, u64
@@ -30,7 +30,7 @@ from statehouse_server.storage.event_values import key_of_record
 from statehouse_server.storage.integrity.listing import Listing
 from statehouse_server.storage.integrity.rules import Rules
 from statehouse_server.storage.mvcc.erasures import Erasures
-from statehouse_server.storage.table_rows import RowLost, YieldPoint
+from statehouse_server.storage.table_rows import MissingRowError, YieldPoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from statehouse_server.core.model import EventBody, EventOperationRow
     from statehouse_server.storage.event_values import Match
     from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
     from statehouse_server.storage.table_rows import Row, Rows
 
 _PROGRESS_YIELDS = 16
@@ -51,7 +51,7 @@ class _Disagrees(Exception):
     """A fault, in words."""
 
 
-_FOUND = (_Disagrees, RowLost, CodecError)
+_FOUND = (_Disagrees, MissingRowError, CodecError)
 
 _Levels = list[tuple[bytes, int, int]]
 """Prefixes of records, each with the commit_ts after which they count, and the last that does."""
@@ -115,7 +115,7 @@ class Verification:
         """Yields all events until one does not follow the one before."""
         expected = after
         try:
-            fold = fold_at(self._rows, after) if after else None
+            fold = compacted_range_at(self._rows, after) if after else None
             if fold is not None:
                 after = expected = fold.last
             chain_hash = self._hash = self._events.hash_at(after)
@@ -124,8 +124,8 @@ class Verification:
                 if expected == last:
                     break
                 expected += 1
-                if is_fold(row):
-                    fold = decode_fold(key, row)
+                if is_compacted_range(row):
+                    fold = decode_compacted_range(key, row)
                     if (fold.first, fold.previous_hash) != (expected, chain_hash):
                         raise _Disagrees(f"folded events do not follow commit_ts {expected - 1}")
                     if not self._rules.is_any:
@@ -147,7 +147,7 @@ class Verification:
             self.fault = expected, str(fault)
 
     def events_of_agent(
-        self, namespace: str, levels: list[Level], after: int, last: int, head: bytes
+        self, namespace: str, levels: list[LineageSegment], after: int, last: int, head: bytes
     ) -> Iterator[Match]:
         """Yields an agent's events until one does not fit between those beside it: see `fault`."""
         scope = self._events.scope(namespace, levels, "")
@@ -164,7 +164,7 @@ class Verification:
                 row = self._events.row(commit_ts)
                 body = _body(row, commit_ts, previous)
             except _FOUND as fault:
-                if self._trims and fold_at(self._rows, commit_ts) is not None:
+                if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
                     continue
                 self.fault = at, str(fault)
                 return
@@ -172,14 +172,14 @@ class Verification:
 
     def _check_next(self, commit_ts: int, last: int, head: bytes) -> None:
         """Checks that an event is the one on which the next was built."""
-        if self._trims and fold_at(self._rows, commit_ts) is not None:
+        if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
             return
         chain_hash = self._events.hash_at(commit_ts)
         if commit_ts == last:
             if chain_hash != head:
                 raise _Disagrees("the last event is not the one that the head of the chain names")
             return
-        fold = fold_at(self._rows, commit_ts + 1)
+        fold = compacted_range_at(self._rows, commit_ts + 1)
         if fold is None:
             _body(self._events.row(commit_ts + 1), commit_ts + 1, chain_hash)
         elif fold.previous_hash != chain_hash:
@@ -232,7 +232,7 @@ class Verification:
                     actual += bool(kind) and not accounted
                 elif is_trimmed(row):
                     actual += not self._rules.may_trim(key)
-                actual += hash(secret + key + codec.record_facts(row))
+                actual += hash(secret + key + codec.record_summary(row))
                 if due(len(row)):
                     yield self._progress()
             if expected == actual:
@@ -293,7 +293,7 @@ class Verification:
             raise _Disagrees(f"{version} is not in the database")
         salted = body.level > 1
         header = codec.encode_record_header(operation.kind, body.committed_at_us, salted=salted)
-        facts = codec.record_facts(row)
+        facts = codec.record_summary(row)
         if facts[:_HEADER] != header:
             raise _Disagrees(f"{version} is of another kind or time")
         if facts[_HEADER:] != operation.digest:
@@ -329,11 +329,11 @@ class Verification:
     @property
     def _trims(self) -> bool:
         """Whether any history was trimmed by now."""
-        return reach_of(self._rows, EVERYTHING).events > 0
+        return watermark_of(self._rows, EVERYTHING).events > 0
 
     def _is_folded(self, key: bytes) -> bool:
         """Whether the event of a record was trimmed."""
-        return self._trims and fold_at(self._rows, record_place(key)[0]) is not None
+        return self._trims and compacted_range_at(self._rows, record_place(key)[0]) is not None
 
     def _has_event(self, key: bytes, commit_ts: int) -> bool:
         try:

@@ -11,9 +11,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from statehouse_server.core import codec
-from statehouse_server.core.apply.retention.watermarks import fold_at, is_fold
+from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
 from statehouse_server.core.codec import HASH_BYTES, CodecError, event_hash
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import (
     PLACE_BYTES,
     Table,
@@ -29,14 +29,14 @@ from statehouse_server.core.model import Kind
 from statehouse_server.storage.event_values import key_of_record
 from statehouse_server.storage.integrity.verification import Verification
 from statehouse_server.storage.mvcc.lineage import next_removal
-from statehouse_server.storage.table_rows import RowLost, YieldPoint
+from statehouse_server.storage.table_rows import MissingRowError, YieldPoint
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Iterable, Iterator
 
     from statehouse_server.core.codec import Latest
     from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Level, Lineage
+    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
     from statehouse_server.storage.table_rows import Rows
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -63,7 +63,7 @@ class Known(NamedTuple):
     chain_hash: bytes = b""
 
 
-class Proving:
+class ReadVerifier:
     """Checks what one view reads."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Proving:
     def prove(self, agent: Names, keys: Collection[str], known: Known) -> Iterator[None]:
         """Proves the lists of an agent's keys; yields None now and then.
 
-        keys: all that will be read; empty: anything. Raises Failure if something was changed.
+        keys: all that will be read; empty: anything. Raises RequestError if something was changed.
         """
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
@@ -116,7 +116,9 @@ class Proving:
             self._proven.clear()
         self._proven.update(proven)
 
-    def _are_recent(self, agent: Names, levels: list[Level], keys: Collection[str]) -> bool:
+    def _are_recent(
+        self, agent: Names, levels: list[LineageSegment], keys: Collection[str]
+    ) -> bool:
         """Whether the agent's last few events prove these keys, so that no others are looked at."""
         listed: dict[bytes, Latest] = {}
         for name in keys:
@@ -135,7 +137,7 @@ class Proving:
         return all(newest.get(key) == latest for key, latest in listed.items())
 
     def _newest(
-        self, agent: Names, levels: list[Level], after: int, newest: dict[bytes, Latest]
+        self, agent: Names, levels: list[LineageSegment], after: int, newest: dict[bytes, Latest]
     ) -> Iterator[bool]:
         """Notes the last version of each key that events tell of.
 
@@ -152,7 +154,9 @@ class Proving:
         if checks.fault is not None:
             raise _rewritten(agent[1], *checks.fault)
 
-    def _are_listed(self, agent: Names, levels: list[Level]) -> Generator[None, None, bool]:
+    def _are_listed(
+        self, agent: Names, levels: list[LineageSegment]
+    ) -> Generator[None, None, bool]:
         """Whether the lists say what the events of an agent say."""
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due
@@ -190,7 +194,7 @@ class Proving:
             fault = f"history ends at commit_ts {self._last}, and it had come to {commit_ts}"
             raise _rewritten(agent_id, self._last + 1, fault)
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if (row is None or is_fold(row)) and self._is_folded(commit_ts):
+        if (row is None or is_compacted_range(row)) and self._is_folded(commit_ts):
             return
         if row is None or row[:HASH_BYTES] != known.chain_hash:
             raise _rewritten(agent_id, commit_ts, "it is another commit than the client knows")
@@ -202,16 +206,16 @@ class Proving:
     # -- What is read
 
     def check_value(self, record: bytes, row: bytes) -> None:
-        """Compares a value, by its record, with the event that wrote it; raises Failure."""
+        """Compares a value, by its record, with the event that wrote it; raises RequestError."""
         commit_ts, version = record_place(record)
-        if self._digests_of(commit_ts).get(record) != codec.record_facts(
+        if self._digests_of(commit_ts).get(record) != codec.record_summary(
             row
         ) and not self._is_folded(commit_ts):
             fault = f"version {version} of key {{}} is not what was committed"
             raise _rewritten_key(record[:-PLACE_BYTES], commit_ts, fault)
 
     def check_place(self, key: bytes, at: int, version: int) -> None:
-        """Checks that a key has no later version up to `at`; raises Failure if it was cut out.
+        """Checks that a key has no later version up to `at`; raises RequestError if it was cut out.
 
         version: the one that was found; 0: none.
         """
@@ -232,7 +236,7 @@ class Proving:
         if version != expected and not next_removal(self._rows, agent_of(key), self._last):
             raise _rewritten_key(key, at, f"version {expected} of key {{}} is missing")
 
-    def lost_value(self, key: bytes, commit_ts: int, version: int) -> Failure:
+    def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError:
         """The refusal to read a version that is listed and not there."""
         return _rewritten_key(key, commit_ts, f"version {version} of key {{}} is missing")
 
@@ -249,9 +253,9 @@ class Proving:
         try:
             row = self._events.row(commit_ts)
             body = codec.decode_event(row)
-        except (CodecError, RowLost):
+        except (CodecError, MissingRowError):
             return {}
-        fold = self._lineage.trims and fold_at(self._rows, commit_ts - 1)
+        fold = self._lineage.trims and compacted_range_at(self._rows, commit_ts - 1)
         if not fold:
             before = self._events.hash_at(commit_ts - 1)
             if event_hash(before, row[HASH_BYTES:]) != row[:HASH_BYTES]:
@@ -263,17 +267,17 @@ class Proving:
         }
 
     def _is_folded(self, commit_ts: int) -> bool:
-        return self._lineage.trims and fold_at(self._rows, commit_ts) is not None
+        return self._lineage.trims and compacted_range_at(self._rows, commit_ts) is not None
 
 
-def _rewritten_key(key: bytes, commit_ts: int, fault: str) -> Failure:
+def _rewritten_key(key: bytes, commit_ts: int, fault: str) -> RequestError:
     """fault: with braces where the name of the key belongs."""
     _, agent_id, name = names(key)
     return _rewritten(agent_id, commit_ts, fault.replace("{}", repr(name)))
 
 
-def _rewritten(agent_id: str, commit_ts: int, fault: str) -> Failure:
-    return Failure(
+def _rewritten(agent_id: str, commit_ts: int, fault: str) -> RequestError:
+    return RequestError(
         Reason.REWRITTEN,
         f"what this node stores of agent {agent_id!r} was changed, at commit_ts {commit_ts}: "
         f"{fault}; `statehousectl verify` tells which nodes are sound: replace this one",

@@ -11,7 +11,7 @@ from statehouse_server.core import system_records
 from statehouse_server.core.codec import OMITTED
 from statehouse_server.core.keys import Table, agent_key, number_of, run_key, u64
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun
-from statehouse_server.storage.mvcc.prefix_scan import Stretch
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.recent import (
     RUN_EVENTS_MAX,
     Active,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _OPERATIONS_SHOWN: Final = 10
 _RUN_AGENTS_SHOWN: Final = 10
-_ALL_KEYS = Stretch()
+_ALL_KEYS = PrefixScan()
 
 
 class Activity:
@@ -175,7 +175,7 @@ class Activity:
         ][:_OPERATIONS_SHOWN]
         values = [
             self._events.value(row, commit_ts)
-            if system_records.is_mark(row.agent_id, row.key)
+            if system_records.is_system_record(row.agent_id, row.key)
             else OMITTED
             for row in rows
         ]

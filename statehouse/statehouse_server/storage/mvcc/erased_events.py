@@ -22,13 +22,15 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Sequence
 
     from statehouse_server.core.model import Event, EventOperationRow
-    from statehouse_server.storage.mvcc.lineage import Level
+    from statehouse_server.storage.mvcc.lineage import LineageSegment
     from statehouse_server.storage.table_rows import Rows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
-def later_erasures(rows: Rows, levels: Sequence[Level], first: int, last: int) -> dict[int, int]:
+def later_erasures(
+    rows: Rows, levels: Sequence[LineageSegment], first: int, last: int
+) -> dict[int, int]:
     """Finds the erasures from first to last that ancestors committed after the fork left them.
 
     Returns the index of the ancestor's level by the erasure's commit_ts.
@@ -49,7 +51,7 @@ def later_erasures(rows: Rows, levels: Sequence[Level], first: int, last: int) -
 def with_erasures(
     rows: Rows,
     events: Iterable[Event | None],
-    levels: Sequence[Level],
+    levels: Sequence[LineageSegment],
     later: dict[int, int],
     prefix: str,
 ) -> Iterator[Event | None]:
@@ -76,7 +78,7 @@ def with_erasures(
             yield None
 
 
-def masked_event(event: Event, levels: Sequence[Level]) -> Event:
+def masked_event(event: Event, levels: Sequence[LineageSegment]) -> Event:
     """Returns an event without the values that an agent with these levels may no longer read."""
     hidden = [_is_masked_write(row, event.commit_ts, levels) for row in event.rows]
     if any(hidden):
@@ -93,12 +95,14 @@ def masked_event(event: Event, levels: Sequence[Level]) -> Event:
     return structs.replace(event, context=structs.replace(event.context, before=before))
 
 
-def _level_at(levels: Sequence[Level], commit_ts: int) -> Level:
+def _level_at(levels: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
     """The level that a commit belongs to, if it belongs to any."""
     return next((level for level in reversed(levels) if commit_ts <= level.through), levels[0])
 
 
-def _is_masked_write(row: EventOperationRow, commit_ts: int, levels: Sequence[Level]) -> bool:
+def _is_masked_write(
+    row: EventOperationRow, commit_ts: int, levels: Sequence[LineageSegment]
+) -> bool:
     level = _level_at(levels, commit_ts)
     return (
         row.kind != _TOMBSTONE
@@ -107,7 +111,7 @@ def _is_masked_write(row: EventOperationRow, commit_ts: int, levels: Sequence[Le
     )
 
 
-def _masked_record(record: Record, levels: Sequence[Level]) -> Record:
+def _masked_record(record: Record, levels: Sequence[LineageSegment]) -> Record:
     mask = _level_at(levels, record.commit_ts).mask
     if record.kind == _TOMBSTONE or not mask.covers(terminated(record.key), record.commit_ts):
         return record
@@ -125,7 +129,10 @@ def _within(erasure: system_records.Erasure, prefix: str) -> system_records.Eras
 
 
 def _covers_any(
-    rows: Rows, erasure: system_records.Erasure, levels: Sequence[Level], yield_point: YieldPoint
+    rows: Rows,
+    erasure: system_records.Erasure,
+    levels: Sequence[LineageSegment],
+    yield_point: YieldPoint,
 ) -> Generator[None, None, bool]:
     """Returns whether an erasure covers a version of these levels; yields during a long scan."""
     for level in levels:

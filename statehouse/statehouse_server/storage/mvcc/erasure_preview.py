@@ -29,14 +29,14 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.model import Kind
 from statehouse_server.core.query_results import ErasureRow
-from statehouse_server.storage.mvcc.lineage import Level, next_removal
+from statehouse_server.storage.mvcc.lineage import LineageSegment, next_removal
 from statehouse_server.storage.table_rows import YieldPoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from statehouse_server.core.erasures import Mask
-    from statehouse_server.core.generations import AgentFacts
+    from statehouse_server.core.generations import AgentGeneration
     from statehouse_server.storage.mvcc.lineage import Lineage
     from statehouse_server.storage.table_rows import Rows
 
@@ -49,7 +49,7 @@ _MERGE_LABEL: Final = escaped(system_records.LABEL + MERGED)
 
 
 class _Generation(NamedTuple):
-    facts: AgentFacts
+    facts: AgentGeneration
     last: int
     """Its last commit_ts."""
 
@@ -141,9 +141,9 @@ class ErasurePreview:
     def _key(self, agent_id: str) -> bytes:
         return agent_key(self._namespace, agent_id)
 
-    def _whole(self, agent_id: str) -> Level:
+    def _whole(self, agent_id: str) -> LineageSegment:
         """A level with all generations of an agent."""
-        return Level(agent_id, self._key(agent_id), self._last)
+        return LineageSegment(agent_id, self._key(agent_id), self._last)
 
     # -- Related agents
 
@@ -157,18 +157,18 @@ class ErasurePreview:
         current = self._lineage.life(agent, self._last)
         return found if current is None else [*found, _Generation(current, self._last)]
 
-    def _ancestors(self, agent_id: str) -> dict[str, list[Level]]:
+    def _ancestors(self, agent_id: str) -> dict[str, list[LineageSegment]]:
         """The levels that any generation of the agent inherits, by ancestor."""
-        found: dict[str, list[Level]] = {}
+        found: dict[str, list[LineageSegment]] = {}
         for facts, _ in self._generations(agent_id):
             for level in self._lineage.ancestors(self._namespace, agent_id, facts.first_commit_ts):
                 if level.agent_id != agent_id:
                     found.setdefault(level.agent_id, []).append(level)
         return found
 
-    def _forks(self, agent_id: str) -> Generator[None, None, dict[str, list[Level]]]:
+    def _forks(self, agent_id: str) -> Generator[None, None, dict[str, list[LineageSegment]]]:
         """The generations that descend from the agent, by name, parents before their forks."""
-        found: dict[str, list[Level]] = {}
+        found: dict[str, list[LineageSegment]] = {}
         parents = deque([self._whole(agent_id)])
         room = RELATED_MAX
         while parents:
@@ -186,7 +186,7 @@ class ErasurePreview:
                     yield
         return found
 
-    def _fork(self, agent_id: str, forked_at: int, parent: Level) -> Level | None:
+    def _fork(self, agent_id: str, forked_at: int, parent: LineageSegment) -> LineageSegment | None:
         """The generation that began at `forked_at`, if it is a fork of this level."""
         agent = self._key(agent_id)
         facts = self._lineage.life(agent, forked_at) if forked_at <= self._last else None
@@ -194,7 +194,7 @@ class ErasurePreview:
             return None
         removed_at = next_removal(self._rows, agent, forked_at)
         last = removed_at - 1 if 0 < removed_at <= self._last else self._last
-        return Level(agent_id, agent, last, facts.removed_at)
+        return LineageSegment(agent_id, agent, last, facts.removed_at)
 
     def _merged(self, agent_id: str) -> Generator[None, None, set[str]]:
         """The agents that were merged into this one, and those that it was merged into."""
@@ -221,7 +221,7 @@ class ErasurePreview:
             yield _merge_source(last_name(key, len(agent)))
 
     def _unpinned_targets(
-        self, agent_id: str, ancestors: dict[str, list[Level]]
+        self, agent_id: str, ancestors: dict[str, list[LineageSegment]]
     ) -> Generator[None, None, set[str]]:
         """Finds removed merge targets among all relatives; retention may drop their pins."""
         relatives: set[str] = set()
@@ -241,7 +241,13 @@ class ErasurePreview:
     # -- Values
 
     def _count(
-        self, levels: Sequence[Level], first: int, before: int, shown: int, *, masks: bool = True
+        self,
+        levels: Sequence[LineageSegment],
+        first: int,
+        before: int,
+        shown: int,
+        *,
+        masks: bool = True,
     ) -> Generator[None, None, _Count]:
         """Counts the values of these levels with first <= commit_ts < before."""
         count, last = _Count(shown), (b"", b"", b"")
@@ -257,7 +263,7 @@ class ErasurePreview:
         return count
 
     def _versions(
-        self, level: Level, mask: Mask
+        self, level: LineageSegment, mask: Mask
     ) -> Iterator[tuple[bytes, bytes, bytes, int, bool]]:
         """Yields name, place, agent and size of each record, and if it is a value of the level."""
         for key, row in self._selected(Table.RECORDS, level.agent):
@@ -269,7 +275,9 @@ class ErasurePreview:
             )
             yield name, key[-PLACE_BYTES:], level.agent, len(row), has_value
 
-    def _ever_had(self, own: Level, inherited: Sequence[Level]) -> Generator[None, None, bool]:
+    def _ever_had(
+        self, own: LineageSegment, inherited: Sequence[LineageSegment]
+    ) -> Generator[None, None, bool]:
         """Whether any generation wrote or inherited a selected key, whatever became of it."""
         if next(self._selected(Table.LATEST, own.agent), None) is not None:
             return True

@@ -17,7 +17,7 @@ from statehouse_server.core.keys import (
     terminated,
 )
 from statehouse_server.storage.mvcc.lineage import next_removal
-from statehouse_server.storage.table_rows import RowLost
+from statehouse_server.storage.table_rows import MissingRowError
 
 if TYPE_CHECKING:
     from statehouse_server.storage.table_rows import Rows
@@ -69,6 +69,6 @@ def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
         place = record_key(agent + _ERASURE, number_of(key))
         found = rows.first(Table.RECORDS, place)
         if found is None or found[0][:-8] != place[:-8]:
-            raise RowLost(f"the erasure of commit_ts {number_of(key)} has no record")
+            raise MissingRowError(f"the erasure of commit_ts {number_of(key)} has no record")
         prefixes.add(agent + system_records.erasure_of(codec.record_value(found[1])).stored_prefix)
     return prefixes

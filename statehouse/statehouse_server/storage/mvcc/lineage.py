@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse_server.core import generations, limits
 from statehouse_server.core.erasures import NO_MASK, Mask, erasures_of
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, names, number_of, u64
 from statehouse_server.core.query_results import ForkRow
-from statehouse_server.storage.table_rows import RowLost
+from statehouse_server.storage.table_rows import MissingRowError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from statehouse_server.core.generations import AgentFacts
+    from statehouse_server.core.generations import AgentGeneration
     from statehouse_server.storage.table_rows import Rows
 
 
-class Level(NamedTuple):
+class LineageSegment(NamedTuple):
     """An agent whose rows count up to one commit_ts."""
 
     agent_id: str
@@ -47,7 +47,7 @@ def next_removal(rows: Rows, agent: bytes, commit_ts: int) -> int:
     return number_of(ended[0]) if ended is not None and ended[0][:-8] == agent else 0
 
 
-def followed(levels: list[Level], first: int) -> list[Level]:
+def followed(levels: list[LineageSegment], first: int) -> list[LineageSegment]:
     """The levels of an agent's events for who has seen all before `first`: also how lives ended.
 
     The mark of a fork then says what the new life begins with, and its parent's past is left out.
@@ -79,9 +79,9 @@ class Lineage:
         self._rows = rows
         self._last = last
         self.removals = removals
-        self._levels: dict[tuple[str, str, int], tuple[Level, ...]] = {}
+        self._levels: dict[tuple[str, str, int], tuple[LineageSegment, ...]] = {}
 
-    def levels(self, namespace: str, agent_id: str, at: int) -> list[Level]:
+    def levels(self, namespace: str, agent_id: str, at: int) -> list[LineageSegment]:
         """Returns the levels of an agent's state at `at`, the nearest first."""
         if self.erasures:
             self.refuse_erased(agent_key(namespace, agent_id))
@@ -92,19 +92,19 @@ class Lineage:
             levels = self._levels[known] = self._masked(self._find_levels(*known))
         return [level if level.through <= at else level._replace(through=at) for level in levels]
 
-    def ancestors(self, namespace: str, agent_id: str, at: int) -> list[Level]:
+    def ancestors(self, namespace: str, agent_id: str, at: int) -> list[LineageSegment]:
         """Returns the levels beyond the agent itself; none unless it is a fork."""
         return self.levels(namespace, agent_id, at)[1:]
 
     def refuse_erased(self, agent: bytes) -> None:
-        """Raises Failure if values of this agent, by its key, are being erased."""
+        """Raises RequestError if values of this agent, by its key, are being erased."""
         if self._rows.get(Table.ERASURES, agent) is not None:
-            raise Failure(
+            raise RequestError(
                 Reason.OVERLOADED,
                 f"values of agent {names(agent)[-1]!r} are being erased; try again in a moment",
             )
 
-    def last_levels(self, namespace: str, agent_id: str, at: int) -> list[Level]:
+    def last_levels(self, namespace: str, agent_id: str, at: int) -> list[LineageSegment]:
         """Returns the levels of an agent's events up to `at`; of a removed one those before."""
         facts = self._row_at(agent_key(namespace, agent_id), at) if self.removals else None
         # A fork has its parent's past, back to the removal.
@@ -153,25 +153,25 @@ class Lineage:
         """Whether the agent with this key was ever written to, or is a fork."""
         return self._row_at(agent, self._last) is not None
 
-    def life(self, agent: bytes, at: int) -> AgentFacts | None:
+    def life(self, agent: bytes, at: int) -> AgentGeneration | None:
         """Returns the life of an agent that had begun by `at`, and had not ended."""
         facts = self._row_at(agent, at)
         return facts if facts is not None and 0 < facts.first_commit_ts <= at else None
 
-    def _row_at(self, agent: bytes, at: int) -> AgentFacts | None:
+    def _row_at(self, agent: bytes, at: int) -> AgentGeneration | None:
         """Returns the life whose time `at` falls into: from one removal to the next."""
         row = self._rows.get(Table.AGENTS, agent)
         facts = None if row is None else generations.decode_agent(row)
         if facts is not None and facts.removed_at > at:
             ended = self._rows.first(Table.LIVES, agent + u64(at + 1))
             if ended is None or ended[0][:-8] != agent:
-                raise RowLost(f"a life of the agent {agent!r} is not in the database")
+                raise MissingRowError(f"a life of the agent {agent!r} is not in the database")
             facts = generations.decode_agent(ended[1])
         if facts is None or (facts.first_commit_ts > self._last and not facts.removed_at):
             return None
         return facts
 
-    def _masked(self, levels: tuple[Level, ...]) -> tuple[Level, ...]:
+    def _masked(self, levels: tuple[LineageSegment, ...]) -> tuple[LineageSegment, ...]:
         """Gives each ancestor the mask of the erasures in the forks that lead to it."""
         if not self._masks or len(levels) == 1:
             return levels
@@ -183,20 +183,20 @@ class Lineage:
             masked.append(level._replace(mask=fork.mask.extended(erasures)))
         return tuple(masked)
 
-    def _find_levels(self, namespace: str, agent_id: str, at: int) -> tuple[Level, ...]:
+    def _find_levels(self, namespace: str, agent_id: str, at: int) -> tuple[LineageSegment, ...]:
         agent = agent_key(namespace, agent_id)
         facts = self._row_at(agent, at)
-        levels = [Level(agent_id, agent, at, _before(facts))]
+        levels = [LineageSegment(agent_id, agent, at, _before(facts))]
         for fork, point, parent in self._descent(namespace, agent_id, facts):
             agent = agent_key(namespace, fork.parent_id)
             if self.erasures:
                 self.refuse_erased(agent)
-            levels.append(Level(fork.parent_id, agent, min(at, point), _before(parent)))
+            levels.append(LineageSegment(fork.parent_id, agent, min(at, point), _before(parent)))
         return tuple(levels)
 
     def _descent(
-        self, namespace: str, agent_id: str, facts: AgentFacts | None
-    ) -> Iterator[tuple[ForkRow, int, AgentFacts]]:
+        self, namespace: str, agent_id: str, facts: AgentGeneration | None
+    ) -> Iterator[tuple[ForkRow, int, AgentGeneration]]:
         """Yields the forks that lead to one generation of an agent, the nearest first.
 
         With each comes the last commit_ts inherited from that parent, and the parent's generation.
@@ -209,11 +209,13 @@ class Lineage:
             agent_id, point, depth = facts.parent_id, min(point, facts.point), depth + 1
             facts = self._row_at(agent_key(namespace, agent_id), point)
             if facts is None or depth > limits.FORK_DEPTH_MAX:
-                raise RowLost(f"agent {agent_id!r}, which was forked, is not in the database")
+                raise MissingRowError(
+                    f"agent {agent_id!r}, which was forked, is not in the database"
+                )
             yield fork, point, facts
 
 
-def _before(life: AgentFacts | None) -> int:
+def _before(life: AgentGeneration | None) -> int:
     """The last commit_ts that does not belong to a life, since there was one before."""
     if life is None or not life.removed_at:
         return 0

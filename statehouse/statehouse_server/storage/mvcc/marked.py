@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Raw, Struct, msgpack
 
 from statehouse_server.core import system_records
-from statehouse_server.core.apply.retention.watermarks import is_fold
+from statehouse_server.core.apply.retention.watermarks import is_compacted_range
 from statehouse_server.core.codec import HASH_BYTES
 from statehouse_server.core.keys import Table, agent_key, names, namespace_key, u64
 from statehouse_server.core.model import Kind
@@ -103,7 +103,7 @@ class MarkReads(ABC):
         if found is None or not found.exists:
             return ""
         row = self._rows.get(Table.EVENTS, u64(found.set_at))
-        if row is None or is_fold(row):
+        if row is None or is_compacted_range(row):
             return ""
         return _decode_signed(memoryview(row)[HASH_BYTES + 1 :]).user
 
@@ -119,7 +119,7 @@ class MarkReads(ABC):
             _, holding, name = names(key)
             found = self.get(namespace, holding, name)
             if found is not None and found.kind != _TOMBSTONE:
-                mark = system_records.mark_of(holding, name, found.kind, found.value)
+                mark = system_records.decode_system_record(holding, name, found.kind, found.value)
                 # A lease that an agent held before its removal leaves its row until a leader clears
                 # it. Forked anew, the agent has the record of its parent's, which it does not hold.
                 forks = self.lineage(namespace, holding)
@@ -135,7 +135,7 @@ class MarkReads(ABC):
         """
         place = access.NAMESPACE, access.AGENT
         if not before.changed_at:
-            found = {record.key: mark for mark, record in self.access_marks()}
+            found = {record.key: mark for mark, record in self.access_records()}
             return access.Access(self.access_at, found)
         found = dict(before.marks)
         for event in self.events(*place, before.changed_at + 1, self.access_at):
@@ -144,25 +144,29 @@ class MarkReads(ABC):
                 if record is None or record.kind == _TOMBSTONE:
                     found.pop(operation.key, None)
                 else:
-                    found[record.key] = access.mark_of(record.key, record.kind, record.value)
+                    found[record.key] = access.decode_system_record(
+                        record.key, record.kind, record.value
+                    )
         return access.Access(self.access_at, found)
 
-    def access_marks(self) -> Iterator[tuple[access.AccessMark, Record]]:
+    def access_records(self) -> Iterator[tuple[access.AccessRecord, Record]]:
         """Yields bans, roles that are not built in, and users, each in the order of their names."""
         for found in self.scan(access.NAMESPACE, access.AGENT):
             if found is not None:
-                yield access.mark_of(found.key, found.kind, found.value), found
+                yield access.decode_system_record(found.key, found.kind, found.value), found
 
 
 def _label_row(agent_id: str, record: Record) -> LabelRow:
-    mark = system_records.mark_of(agent_id, record.key, record.kind, record.value)
+    mark = system_records.decode_system_record(agent_id, record.key, record.kind, record.value)
     commit_ts = mark.commit_ts if isinstance(mark, system_records.Label) else 0
     name = record.key[len(system_records.LABEL) :]
     return LabelRow(name, commit_ts, record.version, record.commit_ts, record.committed_at_us)
 
 
 def _cursor_row(record: Record) -> CursorRow:
-    mark = system_records.mark_of(system_records.CURSORS, record.key, record.kind, record.value)
+    mark = system_records.decode_system_record(
+        system_records.CURSORS, record.key, record.kind, record.value
+    )
     version = record.version
     if not isinstance(mark, system_records.Cursor) or mark.deleted:
         return CursorRow(record.key, 0, "", "", version, 0, False)

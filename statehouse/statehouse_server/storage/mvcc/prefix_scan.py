@@ -20,7 +20,7 @@ _BEHIND_MARKS = b"\x01"
 _BEHIND_ALL = b"\xff"
 
 
-class Stretch(NamedTuple):
+class PrefixScan(NamedTuple):
     """Names with `prefix`, behind `after` in the order walked; "" leaves either out."""
 
     prefix: str = ""

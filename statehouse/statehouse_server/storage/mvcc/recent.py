@@ -23,7 +23,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.query_results import NextPage
-from statehouse_server.storage.mvcc.prefix_scan import Stretch
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.table_rows import YieldPoint
 
 if TYPE_CHECKING:
@@ -188,12 +188,12 @@ class AgentNames:
 
     def _agents(self, folder: str) -> Iterator[bytes]:
         """Yields the keys of the first agents of a folder, removed ones too."""
-        walk = Stretch(folder).walk(self._rows, Table.AGENTS, self._inside)
+        walk = PrefixScan(folder).walk(self._rows, Table.AGENTS, self._inside)
         return (key for key, _ in islice(walk, FOLDER_AGENTS_MAX))
 
     def _first(self, prefix: str, start: bytes) -> bytes | None:
         """Returns the key of the first agent from `start` on; empty: from the first one."""
-        walk = Stretch(prefix).walk(self._rows, Table.AGENTS, self._inside, start)
+        walk = PrefixScan(prefix).walk(self._rows, Table.AGENTS, self._inside, start)
         return next((key for key, _ in walk), None)
 
     def _last_event(self, agent: bytes) -> int:

@@ -27,18 +27,18 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.model import Kind, Record
 from statehouse_server.storage.mvcc.lineage import next_removal
-from statehouse_server.storage.mvcc.tombstone_skip import Leaps
+from statehouse_server.storage.mvcc.tombstone_skip import TombstoneSkipper
 from statehouse_server.storage.mvcc.trims import trimmed_state
-from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, RowLost
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from statehouse_server.core.codec import Latest
-    from statehouse_server.storage.integrity.verified_reads import Proving
-    from statehouse_server.storage.mvcc.lineage import Level, Lineage
-    from statehouse_server.storage.mvcc.prefix_scan import Stretch
-    from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
+    from statehouse_server.storage.integrity.verified_reads import ReadVerifier
+    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
+    from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
+    from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
     from statehouse_server.storage.table_rows import Row, Rows
 
 Place = tuple[bytes, "Latest", bytes | None]
@@ -48,19 +48,19 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 # A seek costs about as much as reading this many rows.
 _DELETED_MAX = 8
 
-_Candidate = tuple[bytes, int, bytes, "Latest", "Level"]
+_Candidate = tuple[bytes, int, bytes, "Latest", "LineageSegment"]
 """The key without its agent, number of the level, row key, last version, the level."""
 
 
 class Records:
     """The versions of all keys up to commit_ts `last`."""
 
-    def __init__(self, rows: Rows, last: int, lineage: Lineage, gaps: Gaps) -> None:
+    def __init__(self, rows: Rows, last: int, lineage: Lineage, gaps: TombstoneRangeCache) -> None:
         self._rows = rows
         self._last = last
         self._lineage = lineage
         self._gaps = gaps
-        self.guard: Proving | None = None
+        self.guard: ReadVerifier | None = None
         """Checks what is read, once it is set."""
 
     # -- One key
@@ -71,7 +71,7 @@ class Records:
         return None if place is None else self.record(key, place)
 
     def place(self, namespace: str, agent_id: str, key: str, at: int) -> Place | None:
-        """Finds the last version at `at`; Failure if it was trimmed."""
+        """Finds the last version at `at`; RequestError if it was trimmed."""
         place = self.place_or_trimmed(namespace, agent_id, key, at)
         if place is not None and place[1][2] == TRIMMED:
             raise trimmed_state(self._rows, place[0])
@@ -98,7 +98,7 @@ class Records:
     def version(
         self, namespace: str, agent_id: str, key: str, version: int, at: int
     ) -> Place | None:
-        """Finds a version that the key had up to `at` by its number; Failure if it was trimmed.
+        """Finds a version that the key had up to `at` by its number; RequestError if trimmed.
 
         Versions and their commit_ts grow together, so a binary search takes few seeks.
         """
@@ -160,7 +160,7 @@ class Records:
                 yield place
 
     def record(self, key: str, place: Place) -> Record:
-        """Reads the value of a place; Failure if it was trimmed."""
+        """Reads the value of a place; RequestError if it was trimmed."""
         prefix, (version, commit_ts, kind, committed_at_us), row = place
         if row is None and kind != _TOMBSTONE:
             row = self._rows.get(Table.RECORDS, record_key(prefix, commit_ts, version))
@@ -188,7 +188,7 @@ class Records:
             return trimmed_state(self._rows, prefix)
         if self.guard is not None:
             return self.guard.lost_value(prefix, commit_ts, version)
-        return RowLost(f"version {version} of key {key!r} is not in the database")
+        return MissingRowError(f"version {version} of key {key!r} is not in the database")
 
     def _last_place(self, prefix: bytes) -> Place | None:
         row = self._rows.get(Table.LATEST, prefix)
@@ -198,7 +198,7 @@ class Records:
         return self._find_from(prefix, latest, self._last)
 
     def _find_from(self, prefix: bytes, latest: Latest, at: int, since: int = 0) -> Place | None:
-        """As `find`, from the key's latest row, which mostly tells; Failure if it was trimmed."""
+        """As `find`, from the key's latest row, which mostly tells; RequestError if trimmed."""
         if latest[1] <= at:
             return (prefix, latest, None) if latest[1] > since else None
         place = self.find(prefix, at, since) if latest[0] > 1 else None
@@ -228,7 +228,7 @@ class Records:
     # -- The keys of an agent
 
     def live(
-        self, namespace: str, agent_id: str, stretch: Stretch, at: int
+        self, namespace: str, agent_id: str, stretch: PrefixScan, at: int
     ) -> Iterator[tuple[str, Place] | None]:
         """Yields the keys of the stretch that hold a value at `at`, in its order."""
         levels = self._lineage.levels(namespace, agent_id, at)
@@ -252,7 +252,7 @@ class Records:
                 if barren % YIELD_AFTER_ROWS == 0:
                     yield None
 
-    def _ended_levels(self, levels: list[Level]) -> tuple[bytes, ...]:
+    def _ended_levels(self, levels: list[LineageSegment]) -> tuple[bytes, ...]:
         """The agents that were removed since: `LATEST` does not tell what was erased of them.
 
         That may have been after this view was opened: an erasure does not wait for its end.
@@ -270,12 +270,12 @@ class Records:
         return row is not None and codec.is_erased(row)
 
     def _places_of_one(
-        self, level: Level, stretch: Stretch
+        self, level: LineageSegment, stretch: PrefixScan
     ) -> Iterator[tuple[bytes, Place | None]]:
         """Of an agent that is no fork; leaps over keys that were deleted before the level's end."""
         names_at, at, since = len(level.agent), level.through, level.since
         decode = codec.decode_latest
-        leaps = Leaps(self._rows, self._gaps, level, stretch, trims=self._lineage.trims)
+        leaps = TombstoneSkipper(self._rows, self._gaps, level, stretch, trims=self._lineage.trims)
         start: bytes | None = b""
         while start is not None:
             deleted = 0
@@ -294,13 +294,15 @@ class Records:
                 return
 
     def _places_of_many(
-        self, levels: list[Level], stretch: Stretch
+        self, levels: list[LineageSegment], stretch: PrefixScan
     ) -> Iterator[tuple[bytes, Place | None]]:
         """Of a fork, or after a removal; leaps over what an earlier walk found to hold no value."""
         own = levels[0].agent
         # Before the fork its state is the parent's, which changed since.
         can_leap = self._lineage.life(own, levels[0].through) is not None
-        leaps = Leaps(self._rows, self._gaps, levels[0], stretch, trims=self._lineage.trims)
+        leaps = TombstoneSkipper(
+            self._rows, self._gaps, levels[0], stretch, trims=self._lineage.trims
+        )
         lowest, highest = stretch.bounds(own)
         first, last = (highest, lowest) if stretch.reverse else (lowest, highest)
         # No key between this one and the present one holds a value.
@@ -327,7 +329,7 @@ class Records:
             leaps.remember(live, last)
 
     def _merged(
-        self, levels: list[Level], stretch: Stretch, start: bytes
+        self, levels: list[LineageSegment], stretch: PrefixScan, start: bytes
     ) -> Iterator[tuple[bytes, Place | None]]:
         """Yields the last version of each name from `start` on; empty: from the first one."""
         walks = [
@@ -346,7 +348,7 @@ class Records:
         return None
 
     def _candidates(
-        self, number: int, level: Level, stretch: Stretch, start: bytes
+        self, number: int, level: LineageSegment, stretch: PrefixScan, start: bytes
     ) -> Iterator[_Candidate]:
         names_at = len(level.agent)
         begin = level.agent + start if start else b""
@@ -354,7 +356,7 @@ class Records:
             yield key[names_at:], number, key, codec.decode_latest(row), level
 
 
-def masked(place: Place, level: Level) -> Place:
+def masked(place: Place, level: LineageSegment) -> Place:
     """Returns a place of this level as the reader sees it: erased, if the level's mask says so."""
     erased = level.mask.erased(place[0][len(level.agent) :], place[1]) if level.mask else None
     return place if erased is None else (place[0], *erased)

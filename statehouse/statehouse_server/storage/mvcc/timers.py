@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from statehouse_server.core.apply.timers import decode_lease
 from statehouse_server.core.keys import Table
-from statehouse_server.core.model import Ending
+from statehouse_server.core.model import Expiration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,10 +24,10 @@ class StoredTimers:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
 
-    def expiries(self) -> Iterator[Ending]:
+    def expiries(self) -> Iterator[Expiration]:
         """Yields the values with a ttl, the next to end first."""
         for key, _ in self._rows.forward(Table.EXPIRIES, b"", b""):
-            yield Ending(key[8:], int.from_bytes(key[:8], "big"))
+            yield Expiration(key[8:], int.from_bytes(key[:8], "big"))
 
     def leases(self, scope: bytes = b"") -> Iterator[tuple[bytes, LeaseRow]]:
         """Yields the keys of the leases that are held; scope: how their keys begin."""

@@ -22,7 +22,7 @@ _GAPS_MAX: Final = 4096
 _WRITES_KEPT: Final = 1024
 
 
-class Gaps:
+class TombstoneRangeCache:
     """Stretches of row keys, both ends excluded, in which no key holds a value."""
 
     def __init__(self, commit_ts: int = -1) -> None:

@@ -11,26 +11,32 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.apply.retention.watermarks import is_fold, reach_of
+from statehouse_server.core.apply.retention.watermarks import is_compacted_range, watermark_of
 from statehouse_server.core.keys import Table, agent_key, number_of, terminated, u64
 from statehouse_server.core.model import Kind
-from statehouse_server.storage.mvcc.trims import require_folded
+from statehouse_server.storage.mvcc.trims import require_compacted
 
 if TYPE_CHECKING:
-    from statehouse_server.storage.mvcc.lineage import Level
-    from statehouse_server.storage.mvcc.prefix_scan import Stretch
-    from statehouse_server.storage.mvcc.tombstone_ranges import Gaps
+    from statehouse_server.storage.mvcc.lineage import LineageSegment
+    from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
+    from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
     from statehouse_server.storage.table_rows import Rows
 
 _EVENTS_SINCE_MAX = 256
 """Events of the agent since the moment asked about, beyond which a walk leaps no more."""
 
 
-class Leaps:
+class TombstoneSkipper:
     """Those of one walk over an agent's keys as they were at the level's end."""
 
     def __init__(
-        self, rows: Rows, gaps: Gaps, level: Level, stretch: Stretch, *, trims: bool
+        self,
+        rows: Rows,
+        gaps: TombstoneRangeCache,
+        level: LineageSegment,
+        stretch: PrefixScan,
+        *,
+        trims: bool,
     ) -> None:
         """trims: whether any history was trimmed."""
         self._rows = rows
@@ -42,7 +48,7 @@ class Leaps:
         self._events = 0
         self._deleted: set[bytes] = set()
         # Events that deleted something may be gone.
-        self._is_trimmed = trims and reach_of(rows, level.agent).events > level.through
+        self._is_trimmed = trims and watermark_of(rows, level.agent).events > level.through
 
     def can_leap(self) -> bool:
         """Whether so little has happened since that a leap is cheaper than a walk."""
@@ -112,8 +118,8 @@ class Leaps:
             self._events += 1
             self._since = number_of(key) + 1
             row = self._rows.get(Table.EVENTS, key[-8:])
-            if row is None or is_fold(row):
-                require_folded(self._rows, number_of(key))
+            if row is None or is_compacted_range(row):
+                require_compacted(self._rows, number_of(key))
                 continue
             operations = codec.decode_event(row).operations
             if any(

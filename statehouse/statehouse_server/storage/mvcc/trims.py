@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
-    decode_fold,
-    fold_at,
-    is_fold,
-    reach_of,
+    compacted_range_at,
+    decode_compacted_range,
+    is_compacted_range,
+    watermark_of,
 )
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_of, names, u64
 from statehouse_server.core.model import Event, EventBody, Metadata
 from statehouse_server.storage.table_rows import lost
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 _NO_METADATA = Metadata()
 
 
-def trimmed_state(rows: Rows, key: bytes) -> Failure:
+def trimmed_state(rows: Rows, key: bytes) -> RequestError:
     """The refusal to tell what a key, as stored, held at a point that is trimmed."""
-    earliest = reach_of(rows, agent_of(key)).state
+    earliest = watermark_of(rows, agent_of(key)).state
     _, agent_id, name = names(key)
-    return Failure(
+    return RequestError(
         Reason.TRIMMED,
         f"what key {name!r} of agent {agent_id!r} held then is no longer kept; the agent's state "
         f"is complete from commit_ts {earliest} on",
@@ -34,9 +34,9 @@ def trimmed_state(rows: Rows, key: bytes) -> Failure:
     )
 
 
-def trimmed_events(earliest: int) -> Failure:
+def trimmed_events(earliest: int) -> RequestError:
     """The refusal to tell all events from a point on."""
-    return Failure(
+    return RequestError(
         Reason.TRIMMED,
         f"some events before commit_ts {earliest} are no longer kept; begin there, or name no "
         "start, to get what is left",
@@ -44,9 +44,9 @@ def trimmed_events(earliest: int) -> Failure:
     )
 
 
-def require_folded(rows: Rows, commit_ts: int) -> None:
-    """Raises RowLost if an event that is missing was not trimmed."""
-    if fold_at(rows, commit_ts) is None:
+def require_compacted(rows: Rows, commit_ts: int) -> None:
+    """Raises MissingRowError if an event that is missing was not trimmed."""
+    if compacted_range_at(rows, commit_ts) is None:
         raise lost(commit_ts)
 
 
@@ -62,12 +62,12 @@ def last_by(
         found = rows.first(Table.EVENTS, u64(commit_ts + 1))
         if found is None:
             raise lost(commit_ts + 1)
-        if not is_fold(found[1]):
+        if not is_compacted_range(found[1]):
             if codec.decode_event(found[1]).committed_at_us > time_us:
                 return commit_ts
             commit_ts += 1
             continue
-        fold = decode_fold(*found)
+        fold = decode_compacted_range(*found)
         if fold.committed_at_us > time_us:
             return commit_ts if before_fold else fold.last
         commit_ts = fold.last
@@ -75,14 +75,16 @@ def last_by(
 
 
 def trimmed_event(rows: Rows, commit_ts: int) -> Event:
-    """Returns what stands for an event that was trimmed; RowLost if it was not."""
-    fold = fold_at(rows, commit_ts)
+    """Returns what stands for an event that was trimmed; MissingRowError if it was not."""
+    fold = compacted_range_at(rows, commit_ts)
     if fold is None:
         raise lost(commit_ts)
-    return folded_event(commit_ts, fold.committed_at_us, commit_ts, fold.hash, fold.previous_hash)
+    return compacted_event(
+        commit_ts, fold.committed_at_us, commit_ts, fold.hash, fold.previous_hash
+    )
 
 
-def folded_event(
+def compacted_event(
     commit_ts: int, committed_at_us: int, first: int, its_hash: bytes, previous_hash: bytes
 ) -> Event:
     """Returns one event that stands for all from `first` on."""

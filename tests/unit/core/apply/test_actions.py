@@ -6,7 +6,7 @@ import pytest
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table
-from statehouse_server.core.model import Action, Kind, OperationResult, Refused
+from statehouse_server.core.model import Action, Kind, OperationResult, Rejected
 from statehouse_server.core.system_records import Fork, Label, Removal
 
 from tests.oracle.memory_store import MemoryStore
@@ -277,7 +277,7 @@ class TestRetries:
         history.commit(append("log/", b"1"), add("n", 1))
         history.writer.sequence -= 1
         refused = history.commit(*other)
-        assert isinstance(refused, Refused)
+        assert isinstance(refused, Rejected)
         assert refused.reason == Reason.OP_ID_REUSED
 
     def test_a_refusal_is_repeated_although_it_would_succeed_now(self, history):

@@ -8,7 +8,7 @@ import pytest
 from statehouse_server.core import generations
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import InvariantViolation
-from statehouse_server.core.generations import AgentFacts
+from statehouse_server.core.generations import AgentGeneration
 from statehouse_server.core.keys import Table, agent_key, names
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Fork
@@ -57,9 +57,9 @@ def test_a_fork_and_its_parent_name_each_other():
     store = MemoryStore()
     store.apply(*log())
     rows = store.rows.tables
-    assert generations.decode_agent(rows[Table.AGENTS][FIRST]) == AgentFacts(1)
+    assert generations.decode_agent(rows[Table.AGENTS][FIRST]) == AgentGeneration(1)
     fork = generations.decode_agent(rows[Table.AGENTS][agent_key("default", "f")])
-    assert fork == AgentFacts(3, "a", 1)
+    assert fork == AgentGeneration(3, "a", 1)
     assert rows[Table.FORKS][FIRST + (3).to_bytes(8, "big")] == b"f"
     assert store.count(Table.FORKS) == 3
 
@@ -81,7 +81,7 @@ def test_the_last_versions_of_a_fork_are_only_its_own():
 @pytest.mark.parametrize("parent", ["nobody", "f"])
 def test_a_fork_of_nobody_or_of_itself_stops_the_node(parent):
     store, writer = MemoryStore(), Writer()
-    row = generations.encode_agent(AgentFacts(1, parent, 1))
+    row = generations.encode_agent(AgentGeneration(1, parent, 1))
     store.apply(group(writer.submit()))
     store.rows.write([(Table.AGENTS, agent_key("default", "f"), row)], [])
     with pytest.raises(InvariantViolation, match="comes from no agent"):

@@ -17,7 +17,7 @@ from statehouse_server.core.model import (
     Metadata,
     Operation,
     Precondition,
-    Refused,
+    Rejected,
     Submission,
 )
 
@@ -190,7 +190,7 @@ class TestContentNeverStopsTheNode:
         apply(store)
         before = store.head
         (answer,) = apply(store, garbage)
-        assert isinstance(answer, Refused)
+        assert isinstance(answer, Rejected)
         assert answer.reason == Reason.INVALID_ARGUMENT
         assert store.head == before
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 0

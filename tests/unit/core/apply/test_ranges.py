@@ -7,7 +7,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.codec import encode_submission
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, agent_key, latest_key, u64
-from statehouse_server.core.model import Committed, Ending, Expectation, Submission
+from statehouse_server.core.model import Committed, Expectation, Expiration, Submission
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal
 
 from tests.oracle.memory_store import MemoryStore
@@ -208,7 +208,7 @@ def test_an_expiry_counts(store, writer):
     read = read_range("job/", commit_ts=1)
     assert commits(store, writer, read)
     due_us = START_US + limits.TTL_US_MIN
-    ending = Ending(latest_key("default", "a", "job/1"), due_us)
+    ending = Expiration(latest_key("default", "a", "job/1"), due_us)
     apply(store, encode_submission(Submission(0, 0, b"", endings=(ending,))), at_us=due_us)
     assert not commits(store, writer, read, at_us=due_us)
 

@@ -7,7 +7,14 @@ from msgspec import structs
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, latest_key
-from statehouse_server.core.model import Action, Committed, Ending, Expectation, Kind, Submission
+from statehouse_server.core.model import (
+    Action,
+    Committed,
+    Expectation,
+    Expiration,
+    Kind,
+    Submission,
+)
 from statehouse_server.core.system_records import Fork, Lease
 
 from tests.oracle.memory_store import MemoryStore
@@ -33,7 +40,7 @@ class Log:
     def ends(self):
         """All that a leader may ask for now."""
         timers = self.store.view().timers
-        leases = [Ending(key, lease.renewed_at) for key, lease in timers.leases()]
+        leases = [Expiration(key, lease.renewed_at) for key, lease in timers.leases()]
         return [*timers.expiries(), *leases]
 
     def keys(self, agent="a"):

@@ -10,9 +10,9 @@ from statehouse_server.core.model import Committed, Kind, Operation
 from statehouse_server.core.system_records import access
 from statehouse_server.core.system_records.access import (
     NAMESPACE,
-    Ban,
     Grant,
     Quota,
+    Revocation,
     Role,
     Token,
     User,
@@ -32,9 +32,9 @@ MARKS = [
     Role("billing", deleted=True),
     Role("slow", quota=Quota(commits_per_s=10, followers=2)),
     Role("billing", (Grant(("read",)),), quota=Quota(bytes_per_s=1)),
-    Ban("1f"),
-    Ban(owner="user/ada", began_before_s=1_700_000_000),
-    Ban(owner="node/n1", deleted=True),
+    Revocation("1f"),
+    Revocation(owner="user/ada", began_before_s=1_700_000_000),
+    Revocation(owner="node/n1", deleted=True),
 ]
 
 
@@ -58,7 +58,9 @@ class Cluster:
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_users_and_roles_are_read_as_they_were_recorded(one):
     made = mark(one)
-    assert system_records.mark_of(made.agent_id, made.key, made.kind, made.value) == one
+    assert (
+        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
+    )
     assert system_records.fault_of(transaction(made, sequence=1)) is None
 
 
@@ -77,9 +79,9 @@ def test_users_and_roles_are_read_as_they_were_recorded(one):
         (Role("r", (Grant(("own",), "n"),)), "grant verbs out of read"),
         (Role("r", (Grant(("admin",)),)), "only the role admin"),
         (Role("r", quota=Quota(reads_per_s=-1)), "must lie between"),
-        (Ban(owner="zoe", began_before_s=9), "no number of a certificate"),
-        (Ban(owner="user/ada"), "needs a second"),
-        (Ban(owner="user/a/b", began_before_s=9), "no number of a certificate"),
+        (Revocation(owner="zoe", began_before_s=9), "no number of a certificate"),
+        (Revocation(owner="user/ada"), "needs a second"),
+        (Revocation(owner="user/a/b", began_before_s=9), "no number of a certificate"),
     ],
     ids=repr,
 )
@@ -142,7 +144,7 @@ def test_a_role_is_made_before_it_is_given():
     cluster.set(Role("billing", (Grant(("read",), "default"),)))
     cluster.set(User("ada", ("billing",)))
     with cluster.store.view() as view:
-        found = [one.name for one, _ in view.access_marks()]
+        found = [one.name for one, _ in view.access_records()]
         assert found == ["billing", "ada", "root"]
         assert not list(view.namespaces())
 

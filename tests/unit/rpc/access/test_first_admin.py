@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from statehouse_server.core.errors import Failure
+from statehouse_server.core.errors import RequestError
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, FirstAdmin
 from statehouse_server.rpc.auth.permissions import digest_of
 
@@ -63,7 +63,7 @@ def test_a_file_without_a_digest_is_proposed_once(tmp_path):
         async with serving(tmp_path) as served:
             (tmp_path / FILE).write_text("a token, not its digest")
             first_admin = FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
-            with pytest.raises(Failure, match="is none"):
+            with pytest.raises(RequestError, match="is none"):
                 await first_admin.look()
             await first_admin.look()
             assert served.node.access().marks == {}

@@ -13,7 +13,7 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_proto.v2.cluster_pb2 import RemoveMemberRequest
 from statehouse_proto.v2.history_pb2 import ListRulesRequest
 from statehouse_proto.v2.state_pb2 import CommitRequest
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import Label, access
 from statehouse_server.core.system_records.access import Access, Grant, Quota, Role, Token, User
@@ -60,7 +60,7 @@ class Node:
 
     def require_leading(self):
         if not self.leading:
-            raise Failure(Reason.NOT_LEADER, "not yet")
+            raise RequestError(Reason.NOT_LEADER, "not yet")
 
     async def wait_beyond(self, commit_ts, *, stale):
         assert stale
@@ -107,7 +107,7 @@ def known_to(guard, token):
 
 
 def reason(call, *arguments):
-    with pytest.raises(Failure) as refused:
+    with pytest.raises(RequestError) as refused:
         call(*arguments)
     return refused.value.reason
 
@@ -245,7 +245,9 @@ def test_a_node_that_hears_no_leader_ends_stale_reads_where_there_are_rules():
     node.silent_s = 299.0
     read()
     for node.silent_s, since in ((301.0, "for 301 s"), (math.inf, "since its start")):
-        with pytest.raises(Failure, match=f"heard no leader {since}.*; ask another node") as failed:
+        with pytest.raises(
+            RequestError, match=f"heard no leader {since}.*; ask another node"
+        ) as failed:
             read()
         assert failed.value.reason is Reason.NOT_READY
         read(bound_s=0)
@@ -284,7 +286,9 @@ def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_the
 
     commit()
     commit()
-    with pytest.raises(Failure, match=r"eve has used up commits_per_s = 2.* in 0.001 s") as refused:
+    with pytest.raises(
+        RequestError, match=r"eve has used up commits_per_s = 2.* in 0.001 s"
+    ) as refused:
         commit()
     assert refused.value.reason is Reason.OVERLOADED
     assert refused.value.limit == LimitExceeded("commits_per_s", 2, 2)
@@ -292,16 +296,16 @@ def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_the
     # Any single transaction fits; what follows pays for it.
     commit(5000)
     now_s[0] += 1
-    with pytest.raises(Failure, match=r"bytes_per_s = 1000") as refused:
+    with pytest.raises(RequestError, match=r"bytes_per_s = 1000") as refused:
         commit()
     now_s[0] += refused.value.retry_after_ms / 1000
     commit()
     known_to(guard, "e").spend_read()
-    with pytest.raises(Failure, match="reads_per_s = 1"):
+    with pytest.raises(RequestError, match="reads_per_s = 1"):
         known_to(guard, "e").spend_read()
     # New rules give nothing back, and others are not concerned.
     node.rules = rules(2, *roles, ROOT, ADA, eve)
-    with pytest.raises(Failure, match="reads_per_s = 1"):
+    with pytest.raises(RequestError, match="reads_per_s = 1"):
         known_to(guard, "e").spend_read()
     for _ in range(100):
         commit(10**6, "r")
@@ -319,11 +323,11 @@ def test_who_follows_more_than_a_new_quota_allows_loses_only_the_surplus():
             others.enter_context(stream.following())
         role = Role("few", quota=Quota(followers=2))
         node.rules = rules(2, role, ROOT, replace(eve, roles=("few", "reader")))
-        with pytest.raises(Failure, match=r"followers = 2, .* end another one first"):
+        with pytest.raises(RequestError, match=r"followers = 2, .* end another one first"):
             streams[0].recheck()
         first.close()
         for stream in streams[1:]:
             stream.recheck()
-        with pytest.raises(Failure, match="followers"), known_to(guard, "e").following():
+        with pytest.raises(RequestError, match="followers"), known_to(guard, "e").following():
             pytest.fail("one too many")
         assert [stream.recheck() for stream in streams[1:]] == [None, None]

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.backpressure.scheduler import Pacer
@@ -36,7 +36,9 @@ class Clerk(Caller):
 
     def require_read(self, namespace, agent_id):
         if not self.sees(namespace, agent_id):
-            raise Failure(Reason.NOT_PERMITTED, f"clerk may not read {namespace}/{agent_id or '*'}")
+            raise RequestError(
+                Reason.NOT_PERMITTED, f"clerk may not read {namespace}/{agent_id or '*'}"
+            )
 
 
 @asynccontextmanager
@@ -94,7 +96,7 @@ def test_the_refusal_to_tell_a_cursor_does_not_name_what_it_follows(tmp_path):
                 await node.commit(cursor(name, 1, agent_id=agent))
             history = HistoryService(reads)
             request = history_pb2.GetCursorRequest(namespace="ns", name="theirs")
-            with pytest.raises(Failure, match=r"read ns/\*$"):
+            with pytest.raises(RequestError, match=r"read ns/\*$"):
                 await history.get_cursor(request, Clerk())
             request.name = "mine"
             assert (await history.get_cursor(request, Clerk())).cursor.through == 1

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import Access, Ban, Grant, Role, Token, User
+from statehouse_server.core.system_records.access import (
+    Access,
+    Grant,
+    Revocation,
+    Role,
+    Token,
+    User,
+)
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, digest_of
 
 
@@ -33,7 +40,7 @@ def test_only_what_changed_is_looked_up_again():
 
     # A role counts for all who have it, and a token of nodes ends with that of its admin.
     look, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
-    third = rules(look, late, ada, Ban("1f"), before=second)
+    third = rules(look, late, ada, Revocation("1f"), before=second)
     assert third.of_user("ada").may_read("default", "x")
     assert third.of_user("bob") is None
     assert third.banned == ({"1f"}, {})

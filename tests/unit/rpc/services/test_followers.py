@@ -9,7 +9,7 @@ import grpc
 import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services import watch
@@ -181,7 +181,7 @@ def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_the
 
     async def failing(self, feed, view):
         if feed.scope.agent_id == "broken" and view.commit_ts == 3:
-            raise Failure(Reason.NOT_READY, "values of this agent are being erased")
+            raise RequestError(Reason.NOT_READY, "values of this agent are being erased")
         await read_feed(self, feed, view)
 
     monkeypatch.setattr(watch.Followers, "follow", noted)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from statehouse_proto.v2 import common_pb2
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.query_results import LabelRow
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.points import LabelScope
@@ -44,7 +44,7 @@ def state_at(asked=HERE, view=None, **fields):
 
 
 def refused(**fields):
-    with pytest.raises(Failure) as failure:
+    with pytest.raises(RequestError) as failure:
         state_at(**fields)
     return failure.value.reason, failure.value.message
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from statehouse_proto.v2 import state_pb2
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.v1 import leader_route
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 
@@ -153,7 +153,7 @@ def test_a_replay_that_goes_on_elsewhere_asks_for_no_more_than_before(monkeypatc
         asked.append((request.start.commit_ts, request.what_is_left))
         yield state_pb2.ReplayResponse(served_at=3)
         if len(asked) == 1:
-            raise Failure(Reason.NO_LEADER, "it died")
+            raise RequestError(Reason.NO_LEADER, "it died")
 
     async def scenario():
         route = LeaderRoute(None, SimpleNamespace(replay=None), None)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
 from statehouse_server.rpc.v1.staging import Identity, Staging
 
@@ -20,7 +20,7 @@ def staging(swept):
 
 
 def refusal(call, *arguments):
-    with pytest.raises(Failure) as refused:
+    with pytest.raises(RequestError) as refused:
         call(*arguments)
     return refused.value
 

@@ -8,7 +8,7 @@ from google.protobuf import struct_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from statehouse_proto.v1 import statehouse_pb2 as v1
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind
 from statehouse_server.rpc.v1.values import NESTING_MAX, json_of, struct_of
 
@@ -68,7 +68,7 @@ def test_arrays_of_objects_keep_everything():
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 def test_a_number_json_has_not_is_refused_with_its_path(number):
-    with pytest.raises(Failure, match=r"value\.a\[1\]\.b") as refused:
+    with pytest.raises(RequestError, match=r"value\.a\[1\]\.b") as refused:
         json_of(struct(a=[0, {"b": number}]))
     assert refused.value.reason is Reason.INVALID_ARGUMENT
 
@@ -82,12 +82,12 @@ def test_a_missing_value_is_an_empty_object():
     ["[1]", "1", '"text"', "null", "true", '{"a":9007199254740993}', '{"a":' + "9" * 400 + "}"],
 )
 def test_what_a_struct_cannot_hold_exactly_is_refused_by_key(text):
-    with pytest.raises(Failure, match=r'key "k".*v2'):
+    with pytest.raises(RequestError, match=r'key "k".*v2'):
         stored(text)
 
 
 def test_raw_bytes_are_refused_by_key():
-    with pytest.raises(Failure, match="raw bytes"):
+    with pytest.raises(RequestError, match="raw bytes"):
         stored("x", Kind.BYTES)
 
 
@@ -104,5 +104,5 @@ def test_whatever_nesting_is_told_can_be_parsed_by_a_client(opening, closing):
     value = stored(nested(NESTING_MAX, opening, closing))
     event = v1.ReplayEvent(operations=[v1.Operation(key="k", value=value)])
     assert v1.ReplayEvent.FromString(event.SerializeToString()) == event
-    with pytest.raises(Failure, match="nested"):
+    with pytest.raises(RequestError, match="nested"):
         stored(nested(NESTING_MAX + 1, opening, closing))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import Failure, LimitExceeded, Reason
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Committed, OperationResult
 from statehouse_server.rpc.wire import commits
 from statehouse_server.rpc.wire.commits import committed_to_wire, transaction_from_wire
@@ -24,7 +24,7 @@ def refusal(*, json=None, raw=None, **fields):
     good = state_pb2.Operation(namespace="n", agent_id="a", key="k")
     request = state_pb2.CommitRequest(operations=[good, operation])
     request.op_id.client_id, request.op_id.sequence = b"c" * 16, 1
-    with pytest.raises(Failure) as failure:
+    with pytest.raises(RequestError) as failure:
         validation.check_transaction(*transaction_from_wire(request))
     assert "operations[1]" in failure.value.message
     return failure.value
@@ -66,7 +66,7 @@ def test_too_many_parts_are_counted_before_they_are_converted(parts, monkeypatch
     request = state_pb2.CommitRequest()
     for _ in range(most + 1):
         getattr(request, parts).add()
-    with pytest.raises(Failure) as failure:
+    with pytest.raises(RequestError) as failure:
         transaction_from_wire(request)
     assert failure.value.limit == LimitExceeded(f"transaction_{parts}_max", most, most + 1)
 

@@ -6,7 +6,7 @@ import pytest
 from statehouse_proto.services import HISTORY_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.wire.requests import decoded
 
 COMMIT = state_pb2.CommitRequest
@@ -56,7 +56,7 @@ def nested(*tags):
 )
 def test_what_would_fill_the_memory_is_refused(kind, tags):
     payload = nested(*tags)
-    with pytest.raises(Failure) as failure:
+    with pytest.raises(RequestError) as failure:
         decoded(kind, payload)
     assert failure.value.limit.name == "request_fields_max"
 
@@ -66,7 +66,7 @@ def test_garbage_is_refused_however_long_it_is(end):
     for start in (b"", b"\x2a\x80\x80\x10" + bytes(1 << 18)):  # a txn_id
         payload = start + end
         if end:
-            with pytest.raises(Failure) as failure:
+            with pytest.raises(RequestError) as failure:
                 decoded(COMMIT, payload)
             assert failure.value.reason is Reason.INVALID_ARGUMENT
         else:

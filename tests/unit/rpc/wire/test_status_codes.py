@@ -3,7 +3,7 @@ from __future__ import annotations
 import grpc
 import pytest
 from statehouse_proto.v2 import common_pb2
-from statehouse_server.core.errors import Failure, LeaderHint, LimitExceeded, Reason
+from statehouse_server.core.errors import LeaderHint, LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Conflict, Expectation, Precondition
 from statehouse_server.rpc.wire import status_codes
 
@@ -27,7 +27,7 @@ def test_the_reasons_of_the_core_are_those_of_the_wire():
 
 
 def test_details_come_back_as_the_failure_they_told():
-    sent = Failure(
+    sent = RequestError(
         Reason.CONFLICT,
         "two keys changed",
         leader=LeaderHint("n2", "127.0.0.1:2", 7),
@@ -55,7 +55,7 @@ def test_what_is_not_ours_is_no_failure_of_ours(details):
 
 
 def test_a_conflict_on_a_mark_is_told_in_words():
-    failure = Failure(
+    failure = RequestError(
         Reason.CONFLICT,
         "marks changed",
         conflicts=tuple(
@@ -74,12 +74,12 @@ def test_a_conflict_on_a_mark_is_told_in_words():
 def test_many_conflicts_fit_into_headers_and_the_first_is_always_told():
     long = "ä" * 512
     many = tuple(Conflict(Precondition(long, long, long, 0, 1), 3, 9, True) for _ in range(1000))
-    details = status_codes.details_of(Failure(Reason.CONFLICT, "ü" * 5000, conflicts=many))
+    details = status_codes.details_of(RequestError(Reason.CONFLICT, "ü" * 5000, conflicts=many))
     assert len(details) < 5000
     assert len(common_pb2.ErrorDetails.FromString(details).conflicts) == 1
 
 
 @pytest.mark.parametrize("message", ["é" * 5000, "\ud800", "x" * 513])
 def test_any_text_can_be_sent(message):
-    text = status_codes.text_of(Failure(Reason.INTERNAL, message))
+    text = status_codes.text_of(RequestError(Reason.INTERNAL, message))
     assert len(text.encode("utf-8")) <= 512

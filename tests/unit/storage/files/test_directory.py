@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from statehouse_server.storage.files.directory import StoreDirectory, TemporaryDirectory
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_a_database_moved_in_but_not_switched_to_is_removed(used, path, tmp_path
 
 def test_a_missing_name_is_refused(used, path):
     (path / "current.json").unlink()
-    with pytest.raises(StoreRefused, match=r"current\.json, which names it, is missing"):
+    with pytest.raises(StoreOpenError, match=r"current\.json, which names it, is missing"):
         StoreDirectory(path)
 
 
@@ -85,7 +85,7 @@ def test_another_format_is_refused_in_words(used, path):
     fields = json.loads((path / "current.json").read_bytes())
     fields |= {"format": 3, "checksum": later.sum()}
     (path / "current.json").write_text(json.dumps(fields))
-    with pytest.raises(StoreRefused, match="format 3, and this program knows 2 only"):
+    with pytest.raises(StoreOpenError, match="format 3, and this program knows 2 only"):
         StoreDirectory(path)
 
 
@@ -97,7 +97,7 @@ def test_every_flipped_bit_is_refused(used, path):
         broken = bytearray(whole)
         broken[place // 8] ^= 1 << place % 8
         file.write_bytes(broken)
-        with pytest.raises(StoreRefused, match=r"current\.json"):
+        with pytest.raises(StoreOpenError, match=r"current\.json"):
             StoreDirectory(path)
         assert used.database.exists()
 

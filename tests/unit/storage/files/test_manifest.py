@@ -13,7 +13,7 @@ from statehouse_server.storage.database import Database
 from statehouse_server.storage.files import manifest
 from statehouse_server.storage.files.manifest import manifest_is_whole
 from statehouse_server.storage.state_store import StateStore
-from statehouse_server.storage.table_rows import StoreRefused
+from statehouse_server.storage.table_rows import StoreOpenError
 
 from tests.oracle.writing import START_US
 from tests.unit.storage.test_state_store import Log, write
@@ -57,7 +57,7 @@ def test_records_go_on_over_blocks(file):
     assert manifest_is_whole(file.parent)
     blocks[40_000] ^= 1
     file.write_bytes(blocks)
-    with pytest.raises(StoreRefused, match="is damaged: the record at byte"):
+    with pytest.raises(StoreOpenError, match="is damaged: the record at byte"):
         manifest_is_whole(file.parent)
 
 
@@ -85,7 +85,7 @@ def test_every_flip_before_the_last_record_is_damage(file):
         broken = bytearray(content)
         broken[place] ^= 1 << random.randrange(8)
         file.write_bytes(broken)
-        with pytest.raises(StoreRefused, match=r"MANIFEST-\d+ is damaged"):
+        with pytest.raises(StoreOpenError, match=r"MANIFEST-\d+ is damaged"):
             manifest_is_whole(file.parent)
 
 
@@ -94,16 +94,16 @@ def test_every_flip_before_the_last_record_is_damage(file):
 )
 def test_a_pointer_to_nothing_is_refused(file, name):
     (file.parent / "CURRENT").write_bytes(name)
-    with pytest.raises(StoreRefused, match="names no manifest"):
+    with pytest.raises(StoreOpenError, match="names no manifest"):
         manifest_is_whole(file.parent)
 
 
 def test_a_missing_one_is_refused(file):
     file.unlink()
-    with pytest.raises(StoreRefused, match="cannot be read"):
+    with pytest.raises(StoreOpenError, match="cannot be read"):
         manifest_is_whole(file.parent)
     (file.parent / "CURRENT").unlink()
-    with pytest.raises(StoreRefused, match="CURRENT is damaged"):
+    with pytest.raises(StoreOpenError, match="CURRENT is damaged"):
         manifest_is_whole(file.parent)
 
 
@@ -122,7 +122,7 @@ def test_files_a_torn_manifest_forgot_are_missed_and_stay(tmp_path):
         manifest_file.truncate(before_bytes + 3)
     tables = sorted(path.glob("*.sst"))
     for _ in range(2):
-        with pytest.raises(StoreRefused, match="has lost the event of commit_ts 1"):
+        with pytest.raises(StoreOpenError, match="has lost the event of commit_ts 1"):
             StateStore(tmp_path / "crashed", now_us=lambda: START_US)
         assert sorted(path.glob("*.sst")) == tables
 

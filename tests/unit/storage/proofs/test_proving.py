@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Failure, Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork, Removal
@@ -42,7 +42,7 @@ def read(store, agent="a", known=(0, b""), at=None):
 
 
 def fault(store, **options):
-    with pytest.raises(Failure) as refused:
+    with pytest.raises(RequestError) as refused:
         read(store, **options)
     assert refused.value.reason is Reason.REWRITTEN
     return refused.value.earliest, str(refused.value)
@@ -212,10 +212,10 @@ def test_each_version_of_a_key_is_proven_when_its_history_is_read(store, newest_
 
     assert values() == {b"1", b"2", b"3", b"4"}
     change(store, 2)
-    with pytest.raises(Failure, match="version 2 of key 'k' is not what was committed"):
+    with pytest.raises(RequestError, match="version 2 of key 'k' is not what was committed"):
         values()
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 2, 2))])
-    with pytest.raises(Failure, match="version 2 of key 'k' is missing"):
+    with pytest.raises(RequestError, match="version 2 of key 'k' is missing"):
         values()
 
 

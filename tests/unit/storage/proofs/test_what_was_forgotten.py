@@ -9,10 +9,10 @@ import pytest
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
-    Fold,
-    Reach,
-    encode_fold,
-    encode_reach,
+    CompactedRange,
+    TrimWatermark,
+    encode_compacted_range,
+    encode_watermark,
     sweep_of,
     trimmed_record,
 )
@@ -177,7 +177,9 @@ def test_nothing_is_taken_for_trimmed_that_no_rule_was_for(history, with_digest)
     if not with_digest:
         event = codec.decode_event(rows.get(Table.EVENTS, place))
         its_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
-        fold = encode_fold(Fold(its_hash, 2, 2, event.committed_at_us, previous))
+        fold = encode_compacted_range(
+            CompactedRange(its_hash, 2, 2, event.committed_at_us, previous)
+        )
         forged.append((Table.EVENTS, place, fold))
     rows.write(forged, [])
     with history.store.view() as view:
@@ -204,9 +206,9 @@ def test_no_event_is_missing_where_there_never_was_a_rule(history):
     rows, place = history.store.rows, u64(2)
     event = codec.decode_event(rows.get(Table.EVENTS, place))
     its_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
-    fold = encode_fold(Fold(its_hash, 2, 2, event.committed_at_us, previous))
+    fold = encode_compacted_range(CompactedRange(its_hash, 2, 2, event.committed_at_us, previous))
     record = record_key(latest_key("default", "a", "k"), 2, 2)
-    reach = encode_reach(Reach(2, 3))
+    reach = encode_watermark(TrimWatermark(2, 3))
     rows.write(
         [(Table.EVENTS, place, fold), (Table.TRIMMED, EVERYTHING, reach)],
         [(Table.RECORDS, record), (Table.AGENT_EVENTS, agent_key("default", "a") + place)],

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from statehouse_server.core.apply.retention.watermarks import reach_of
+from statehouse_server.core.apply.retention.watermarks import watermark_of
 from statehouse_server.core.codec import decode_event, decode_record_header
 from statehouse_server.core.feature_levels import (
     GENERATION_LEVEL,
@@ -30,7 +30,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import Kind
-from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, mark_of
+from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, decode_system_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,7 +64,7 @@ def points_of(agents: Agents, agent: bytes, mark: Label | Fork, level: int) -> P
     else:
         merged = merged_agent(mark.name)
         named = agent if merged is None else namespace + terminated(merged)
-    life = agents.life_at(named, mark.commit_ts)
+    life = agents.generation_at(named, mark.commit_ts)
     if life is None:
         return [(named, mark.commit_ts)]
     point = mark.commit_ts
@@ -84,7 +84,7 @@ def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[
     for one in transaction.operations:
         if not one.key.startswith(LABEL):
             continue
-        label = mark_of(one.agent_id, one.key, one.kind, one.value)
+        label = decode_system_record(one.agent_id, one.key, one.kind, one.value)
         if isinstance(label, Label) and label.commit_ts:
             merged = merged_agent(label.name)
             if merged is not None:
@@ -143,7 +143,7 @@ class Pins:
         """Returns 0 if the state is complete at all these points, else the first where it is."""
         earliest = 0
         for agent, point in points:
-            state = reach_of(self._rows, agent).state
+            state = watermark_of(self._rows, agent).state
             if point < state and not self.has_within(agent, point, point + 1):
                 earliest = max(earliest, state)
         return earliest

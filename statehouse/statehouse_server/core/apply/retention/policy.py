@@ -95,7 +95,7 @@ class Needs:
     def _kept_since(self, row: EventOperationRow) -> int | None:
         """Returns the time since when everything about a key is kept; None: always."""
         rule = self._rule(row)
-        if rule is None or rule.keeps_all or row.key in system_records.FOR_EVER:
+        if rule is None or rule.keeps_all or row.key in system_records.NEVER_TRIMMED:
             return None
         # Without them a later merge cannot tell which changes two agents already share.
         if is_merge_label(row.key) and self._commits.level >= feature_levels.RETAINED_MERGE_LEVEL:
@@ -146,7 +146,7 @@ class Needs:
     def _find_cursors(self, namespace: str) -> dict[bytes, int]:
         found: dict[bytes, int] = {}
         for name, kind, value in self._marks(namespace, system_records.CURSORS):
-            cursor = system_records.mark_of(system_records.CURSORS, name, kind, value)
+            cursor = system_records.decode_system_record(system_records.CURSORS, name, kind, value)
             if isinstance(cursor, system_records.Cursor):
                 agents = [b""]
                 if cursor.agent_id:

@@ -20,7 +20,12 @@ from msgspec import structs
 from statehouse_server.core import codec, limits, system_records
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.policy import Needs
-from statehouse_server.core.apply.retention.watermarks import Fold, LastTrimmed, Reach, Sweep
+from statehouse_server.core.apply.retention.watermarks import (
+    CompactedRange,
+    LastTrimmed,
+    Sweep,
+    TrimWatermark,
+)
 from statehouse_server.core.codec import GENESIS, HASH_BYTES
 from statehouse_server.core.keys import (
     PLACE_BYTES,
@@ -86,11 +91,11 @@ class Trimming:
         self._now_us = now_us
         self._horizon_us, self._must_wait = horizon
         self._needs = Needs(rows, commits, now_us, rules)
-        self._fold: Fold | None = None
+        self._fold: CompactedRange | None = None
         """The events before the next one, if they are folded."""
         self._hash = GENESIS
         """Of the event before the next one."""
-        self._reaches: dict[bytes, Reach] = {}
+        self._reaches: dict[bytes, TrimWatermark] = {}
         self._last: dict[bytes, LastTrimmed] = {}
         """The last version of each key that this step has trimmed."""
 
@@ -104,8 +109,8 @@ class Trimming:
             if found is None or commit_ts >= self._commits.commit_ts:
                 self._end()
                 break
-            if watermarks.is_fold(found[1]):
-                self._join(watermarks.decode_fold(*found))
+            if watermarks.is_compacted_range(found[1]):
+                self._join(watermarks.decode_compacted_range(*found))
                 left -= 1
             else:
                 event = codec.decode_event(found[1])
@@ -120,7 +125,7 @@ class Trimming:
         for key, last in self._last.items():
             self.puts[Table.TRIMMED, key] = watermarks.encode_last(last)
         for scope, reach in self._reaches.items():
-            self.puts[Table.TRIMMED, scope] = watermarks.encode_reach(reach)
+            self.puts[Table.TRIMMED, scope] = watermarks.encode_watermark(reach)
         self.deletes |= dict.fromkeys(self._commits.pins.stale)
         removed = len(self.deletes) + len(self.puts)
         self.sweep = structs.replace(self.sweep, removed=self.sweep.removed + removed)
@@ -135,8 +140,8 @@ class Trimming:
             self.sweep = structs.replace(self.sweep, through=0, kept=0)
             return
         self._hash = row[:HASH_BYTES]
-        if watermarks.is_fold(row):
-            self._fold = watermarks.decode_fold(place, row)
+        if watermarks.is_compacted_range(row):
+            self._fold = watermarks.decode_compacted_range(place, row)
 
     def _end(self) -> None:
         """Ends this search; the next step begins a new one."""
@@ -172,7 +177,9 @@ class Trimming:
             self._extend(watermarks.EVERYTHING, commit_ts, 0)
             self._remove_event(event, skipped)
             self.trimmed.events += 1
-            self._join(Fold(its_hash, commit_ts, commit_ts, event.committed_at_us, self._hash))
+            self._join(
+                CompactedRange(its_hash, commit_ts, commit_ts, event.committed_at_us, self._hash)
+            )
         self._hash = its_hash
         self.sweep = structs.replace(self.sweep, through=commit_ts, kept=kept)
 
@@ -187,7 +194,7 @@ class Trimming:
             if run_id:
                 self.deletes[Table.RUNS, run_key(row.namespace, run_id) + place] = None
 
-    def _join(self, fold: Fold) -> None:
+    def _join(self, fold: CompactedRange) -> None:
         """Adds folded events to those before them."""
         self.deletes[Table.EVENTS, u64(fold.last)] = None
         before = self._fold
@@ -204,14 +211,16 @@ class Trimming:
 
     def _write_fold(self) -> None:
         if self._fold is not None:
-            self.puts[Table.EVENTS, u64(self._fold.last)] = watermarks.encode_fold(self._fold)
+            self.puts[Table.EVENTS, u64(self._fold.last)] = watermarks.encode_compacted_range(
+                self._fold
+            )
             self._fold = None
 
     # -- One version
 
     def _cut(self, row: EventOperationRow, commit_ts: int, end: Replaced) -> None:
         """Removes the value of a version whose event stays."""
-        if row.kind == _TOMBSTONE or system_records.is_mark(row.agent_id, row.key):
+        if row.kind == _TOMBSTONE or system_records.is_system_record(row.agent_id, row.key):
             return
         agent = agent_key(row.namespace, row.agent_id)
         key = agent + terminated(row.key)
@@ -249,8 +258,8 @@ class Trimming:
     def _extend(self, scope: bytes, commit_ts: int, state: int) -> None:
         """Notes that an event misses something, and before which commit the state does."""
         self.through = commit_ts
-        reach = self._reaches.get(scope) or watermarks.reach_of(self._rows, scope)
-        self._reaches[scope] = Reach(max(reach.events, commit_ts), max(reach.state, state))
+        reach = self._reaches.get(scope) or watermarks.watermark_of(self._rows, scope)
+        self._reaches[scope] = TrimWatermark(max(reach.events, commit_ts), max(reach.state, state))
 
     def _is_covered(self, agent: bytes, key: bytes, commit_ts: int, version: int) -> bool:
         """Whether the version before this one is trimmed, and of the same life of the agent."""

@@ -32,10 +32,10 @@ TRIM: Final = codec.encode_submission(Submission(0, 0, b"", trims=True))
 SWEEP: Final = b"\xff"
 """The key of the `Sweep`; no namespace's key begins with it."""
 EVERYTHING: Final = b"\xfe"
-"""The key of the `Reach` of all namespaces together."""
+"""The key of the `TrimWatermark` of all namespaces together."""
 
 
-class Fold(NamedTuple):
+class CompactedRange(NamedTuple):
     """Events that are no longer kept, one after the other; stored in place of the last one."""
 
     hash: bytes
@@ -48,28 +48,30 @@ class Fold(NamedTuple):
     """Of the event before the first."""
 
 
-def encode_fold(fold: Fold) -> bytes:
+def encode_compacted_range(fold: CompactedRange) -> bytes:
     return _FOLD.pack(fold.hash, _FOLDED, fold.first, fold.committed_at_us, fold.previous_hash)
 
 
-def is_fold(row: bytes) -> bool:
+def is_compacted_range(row: bytes) -> bool:
     """Whether a row of `Table.EVENTS` stands for folded events."""
     return row[HASH_BYTES : HASH_BYTES + 1] == _FOLDED
 
 
-def decode_fold(row_key: bytes, row: bytes) -> Fold:
+def decode_compacted_range(row_key: bytes, row: bytes) -> CompactedRange:
     if len(row) != _FOLD.size:
         raise CodecError(f"malformed row of folded events: {len(row)} bytes")
     its_hash, _, first, committed_at_us, previous_hash = _FOLD.unpack(row)
-    return Fold(its_hash, first, int.from_bytes(row_key, "big"), committed_at_us, previous_hash)
+    return CompactedRange(
+        its_hash, first, int.from_bytes(row_key, "big"), committed_at_us, previous_hash
+    )
 
 
-def fold_at(rows: StoredRows, commit_ts: int) -> Fold | None:
+def compacted_range_at(rows: StoredRows, commit_ts: int) -> CompactedRange | None:
     """Returns the fold that an event lies in, or None."""
     found = rows.first(Table.EVENTS, u64(commit_ts))
-    if found is None or not is_fold(found[1]):
+    if found is None or not is_compacted_range(found[1]):
         return None
-    fold = decode_fold(*found)
+    fold = decode_compacted_range(*found)
     return fold if fold.first <= commit_ts else None
 
 
@@ -82,7 +84,7 @@ def trimmed_record(row: bytes, *, with_digest: bool) -> bytes:
     with_digest: its event stays, so the record must still agree with it.
     """
     header = bytes([row[0] | TRIMMED]) + row[1:RECORD_HEADER_BYTES]
-    return header + codec.record_facts(row)[RECORD_HEADER_BYTES:] if with_digest else header
+    return header + codec.record_summary(row)[RECORD_HEADER_BYTES:] if with_digest else header
 
 
 def is_trimmed(row: bytes) -> bool:
@@ -98,7 +100,7 @@ def is_bare(row: bytes) -> bool:
 # -- How far
 
 
-class Reach(NamedTuple):
+class TrimWatermark(NamedTuple):
     """How far the history of a namespace or an agent is trimmed."""
 
     events: int = 0
@@ -107,14 +109,14 @@ class Reach(NamedTuple):
     """The first commit_ts from which on the state is complete at every point."""
 
 
-def encode_reach(reach: Reach) -> bytes:
+def encode_watermark(reach: TrimWatermark) -> bytes:
     return _REACH.pack(*reach)
 
 
-def reach_of(rows: StoredRows, scope: bytes) -> Reach:
+def watermark_of(rows: StoredRows, scope: bytes) -> TrimWatermark:
     """Returns how far an agent or a namespace, by its key, is trimmed."""
     row = rows.get(Table.TRIMMED, scope)
-    return Reach() if row is None else Reach(*_REACH.unpack(row))
+    return TrimWatermark() if row is None else TrimWatermark(*_REACH.unpack(row))
 
 
 class LastTrimmed(NamedTuple):
