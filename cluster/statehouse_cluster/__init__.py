@@ -1,5 +1,5 @@
-"""Consensus for Statehouse: one agreed log over pysyncobj, made sound from outside.
+"""Raft consensus for Statehouse: a replicated log built on pysyncobj's election and commit core.
 
-Knows nothing of keys, values or gRPC. `consensus.Consensus` is the public class; `interfaces` says
-what it asks of its state machine and tells its owner.
+This package knows nothing about keys, values or gRPC. `consensus.Consensus` is the entry point;
+`interfaces` defines the state machine protocol and the types that callers receive.
 """

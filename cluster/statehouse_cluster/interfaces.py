@@ -1,135 +1,135 @@
-"""Defines the types that consensus and the rest of the node share."""
+"""Types shared between the consensus layer and the rest of the node."""
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
-
-if TYPE_CHECKING:
-    import ssl
-    from pathlib import Path
-    from typing import Final
-
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
 
 LEVEL_MIN: Final = 2
-"""The lowest feature level: all releases that this one can talk to know it."""
+"""The lowest feature level. Every release that can talk to this one supports it."""
 
 
 class Position(NamedTuple):
-    """A place in the log: the index of an entry and the term it was proposed in."""
+    """A log position: the index of an entry and the term in which it was proposed."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
 
 
 class Entry(NamedTuple):
-    """A committed application entry; `StateMachine.group` made its payload."""
+    """A committed application entry, whose payload was built by `StateMachine.group`."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
     payload: bytes
 
 
 class Offer(NamedTuple):
-    """A snapshot that a leader has ready: everything up to `position`."""
+    """A snapshot that the leader can send, covering the log up to `position`."""
 
     snapshot_id: str
     position: Position
 
 
 class SnapshotRejectedError(Exception):
-    """A checkpoint of another node cannot be installed; the text says why."""
+    """A snapshot from another node cannot be installed. The message says why."""
 
 
 class StateMachine(Protocol):
-    """The replicated state. Only the raft thread calls it.
+    """The replicated state machine. Called only from the Raft thread.
 
-    Any other exception than those named here stops the node: what can be refused is refused in a
-    result.
+    Any exception not documented here stops the node, so a rejected command must be reported in its
+    result instead.
     """
 
     def position(self) -> Position:
-        """The last position applied; Position(0, 0) for a store that is new."""
+        """Return the last applied position; Position(0, 0) for a new store."""
 
     def configuration(self) -> bytes:
-        """The configuration stored last; b"" if there is none."""
+        """Return the last stored configuration, or b"" if there is none."""
 
     def now_us(self) -> int:
-        """The wall clock that stamps groups, in microseconds since 1970 UTC."""
+        """Return the wall-clock time for timestamping groups, in microseconds since the epoch."""
 
     def group(self, commands: Sequence[bytes], level: int) -> bytes:
-        """One log entry's payload for commands proposed together; called on the leader only.
+        """Combine commands into the payload of one log entry. Called on the leader only.
 
-        level: the cluster's feature level at the entry.
+        Args:
+            commands: The commands proposed together.
+            level: The cluster's feature level at this entry.
         """
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> Sequence[Sequence[object]]:
-        """Applies entries, and stores the position and, unless None, the configuration.
+        """Apply entries, and store the position and, unless it is None, the configuration.
 
-        A crash may keep only the first entries, with the position of the last one kept and the
-        previous configuration. So the configuration may change only at `position`.
+        A crash may preserve only a prefix of the entries, with that prefix's position and the
+        previous configuration. The configuration may therefore change only at `position`.
+        `entries` may be empty, in which case only the position and configuration advance.
 
-        Returns for each entry one result for each command of its group, in order. `entries` may be
-        empty: then only the position (and configuration) moves.
+        Returns:
+            For each entry, one result per command in its group, in order.
         """
 
     def sync(self) -> None:
-        """Makes all applied entries durable before it returns."""
+        """Make all applied entries durable."""
 
     def prepare_checkpoint(self) -> bool:
-        """Prepares a quick checkpoint in the background; returns whether it is ready."""
+        """Prepare in the background so that `checkpoint` is fast. Return whether it is ready."""
 
     def checkpoint(self, directory: Path) -> None:
-        """Writes a consistent copy of the state into `directory`, which must not exist.
+        """Write a consistent copy of the state to `directory`, which must not exist.
 
-        It need not be durable: the node that fetches it syncs it.
+        The copy need not be durable: the node that downloads it syncs it.
         """
 
     def install(self, directory: Path) -> None:
-        """Replaces the state by a checkpoint, atomically and durably; takes the directory over.
+        """Atomically and durably replace the state with a checkpoint, consuming the directory.
 
-        Raises SnapshotRejectedError if the checkpoint is unsound; the state is untouched then.
+        Raises:
+            SnapshotRejectedError: The checkpoint is invalid. The state is unchanged.
         """
 
 
 class CertificateInfo(NamedTuple):
-    """What the certificate of a node says."""
+    """Details of a node's certificate."""
 
     issuer: str
-    """The authority that signed it."""
-    ends_at_s: int
-    """Seconds since 1970 UTC."""
+    """The common name of the issuing CA."""
+    expires_at_s: int
+    """Seconds since the epoch."""
 
 
 class Revocations(NamedTuple):
-    """Revoked certificates; another object whenever they change."""
+    """The revoked certificates. Replaced on every change, so it can be compared by identity."""
 
     serials: frozenset[str]
-    """Numbers in hexadecimal digits."""
-    began_before_s: Mapping[str, int]
-    """By owner, such as "node/n1": all that became valid before this second since 1970."""
+    """Serial numbers in hexadecimal."""
+    issued_before_s: Mapping[str, int]
+    """Per owner (such as "node/n1"), certificates with an earlier notBefore time are revoked."""
 
 
 class Certificates(Protocol):
-    """How a node proves its name to the others, and checks theirs; used by any thread."""
+    """A node's credentials for mutual TLS with its peers. Thread-safe."""
 
-    bans: Revocations
-    """Certificates that are revoked."""
-    withdrawals: int
-    """How often an authority was withdrawn: connections that it vouched for must prove anew."""
+    revocations: Revocations
+    """The revoked certificates."""
+    ca_removals: int
+    """Incremented when a CA is no longer trusted. Open connections must then reauthenticate."""
 
     def owner_of(self, names: Iterable[tuple[str, str]]) -> str:
-        """Whose certificate has these names: "node/n1", "user/ada", or "" for nobody's."""
+        """Return the owner of a certificate with these names: "node/n1", "user/ada", or ""."""
 
-    def context(self, *, accepts: bool) -> ssl.SSLContext:
-        """For the next connection that this node accepts, or else opens."""
+    def context(self, *, server_side: bool) -> ssl.SSLContext:
+        """Return the TLS context for the next accepted or dialed peer connection."""
 
-    def facts(self) -> CertificateInfo:
-        """About the certificate of this node."""
+    def info(self) -> CertificateInfo:
+        """Return details of this node's certificate."""
 
 
 class Role(Enum):
@@ -144,7 +144,7 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node of the cluster; `name` is its id in the log, `uuid` is made with its disk."""
+    """A cluster member. `name` is its Raft node ID; `uuid` identifies its data directory."""
 
     name: str
     uuid: str
@@ -160,18 +160,18 @@ class MemberStatus:
     voter: bool
     connected: bool
     match_index: int
-    """The last entry known to match; 0 unless the reporting node leads."""
+    """The highest index known to be replicated; 0 unless the reporting node is the leader."""
     has_room: bool = True
-    """Whether its disk has more free than the reserve; of followers only the leader knows."""
+    """Whether its free disk space exceeds the reserve. Only the leader knows this of followers."""
     problem: str = ""
-    """Why it cannot store the state it needs; known to the leader only."""
+    """Why it cannot store the snapshot that it needs. Known only to the leader."""
     level: int = 0
-    """The highest feature level that its program knows; 0 while it is not connected."""
+    """The highest feature level that its release supports; 0 while it is disconnected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a node knows of itself and its cluster."""
+    """A node's view of itself and its cluster."""
 
     name: str
     uuid: str
@@ -180,18 +180,18 @@ class Status:
     term: int
     leader: Member | None
     ready: bool
-    """Whether it leads and has committed in its own term, so that it can propose and read."""
+    """Whether it is the leader and has committed an entry in its term, so it can serve requests."""
     members: tuple[MemberStatus, ...]
     log_first_index: int
     log_last_index: int
     commit_index: int
     applied_index: int
     level: int = LEVEL_MIN
-    """The cluster's feature level, as its log says."""
+    """The cluster's feature level according to this node's log."""
 
 
 class NotLeaderError(Exception):
-    """The command was not proposed, the read not served. `Status.leader` can."""
+    """This node is not the leader, so the request had no effect. Retry on `Status.leader`."""
 
 
 class OutcomeUnknownError(Exception):
@@ -199,23 +199,23 @@ class OutcomeUnknownError(Exception):
 
 
 class OverloadedError(Exception):
-    """The queue is full; the command was not proposed."""
+    """The proposal queue is full; the command was not proposed."""
 
 
 class MembershipBusyError(Exception):
-    """Another membership change is under way, or this leader has not committed yet."""
+    """Another membership change is in progress, or the leader has not committed in its term."""
 
 
 class MembershipRejectedError(Exception):
-    """The change cannot be made; the text says why and what to do."""
+    """The membership change is not allowed. The message says why and what to do."""
 
 
 Ticket = object
-"""The owner's own object for a request; it comes back with the outcome, untouched."""
+"""An opaque object that the caller passes with a request and gets back with its outcome."""
 
 
 class Outcome(NamedTuple):
-    """The end of one request: a result or an error."""
+    """The result or error of one request."""
 
     ticket: Ticket
     result: object = None
@@ -223,7 +223,7 @@ class Outcome(NamedTuple):
 
 
 Deliver = Callable[[list[Outcome]], None]
-"""Gets the outcomes of one round on the raft thread; must not block or raise."""
+"""Receives the outcomes of one loop iteration on the Raft thread. Must not block or raise."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,21 +1,22 @@
-"""Brings journal and state machine together at a start.
+"""Reconciles the journal with the state machine at startup.
 
-The journal must hold the entry that the state machine applied last, since everything behind it is
-replayed from there. One difference is legitimate: a crash between the install of a snapshot and the
-reset of the journal. A note, written before the install, tells that case from damage. Damage is
-refused in words.
+The journal must contain the last applied entry, because replay resumes after it. The only
+legitimate exception is a crash between installing a snapshot and resetting the journal. A marker
+file, written before the installation, distinguishes that case from corruption.
 """
 
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
-from statehouse_cluster.disk.files import read_whole, write_durably
-from statehouse_cluster.disk.record import WITHOUT_JOURNAL
-from statehouse_cluster.interfaces import Entry, Position
+from statehouse_cluster.disk.files import Files, read_file, write_durably
+from statehouse_cluster.disk.journal import Journal
+from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
+from statehouse_cluster.interfaces import Entry, Member, Position, StateMachine
 from statehouse_cluster.raft.configuration import (
     Configuration,
     apply_changes,
@@ -24,96 +25,91 @@ from statehouse_cluster.raft.configuration import (
 )
 from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from statehouse_cluster.disk.files import Files
-    from statehouse_cluster.disk.journal import Journal
-    from statehouse_cluster.interfaces import Member, StateMachine
-
-FOUNDING_POSITION = Position(1, 0)
-NOTE_FILE = "installing.json"
+BOOTSTRAP_POSITION = Position(1, 0)
+MARKER_FILE = "installing.json"
 _APPLY_ENTRIES_MAX = 64
 
 
 class DivergedError(Exception):
-    """Journal and state of this node do not belong together; it must not start."""
+    """The journal and the state machine do not match, so the node must not start."""
 
 
-class _Note(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Marker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     index: int
     term: int
 
 
-class InstallNote:
-    """A file in the data directory that exists while a snapshot is being installed."""
+class InstallMarker:
+    """A marker file in the data directory that exists while a snapshot is being installed."""
 
     def __init__(self, data: Path, files: Files) -> None:
         self._data = data
         self._files = files
 
     def write(self, position: Position) -> None:
-        """Writes it durably; call it before the state machine is replaced."""
-        payload = msgspec.json.encode(_Note(position.index, position.term))
-        write_durably(self._files, self._data / NOTE_FILE, payload)
+        """Write the marker durably. Call this before replacing the state machine."""
+        payload = msgspec.json.encode(_Marker(position.index, position.term))
+        write_durably(self._files, self._data / MARKER_FILE, payload)
 
     def read(self) -> Position | None:
-        """The position of the snapshot that was being installed, or None."""
+        """Return the position of the snapshot that was being installed, or None."""
         try:
-            note = msgspec.json.decode(read_whole(self._files, self._data / NOTE_FILE), type=_Note)
+            marker = msgspec.json.decode(
+                read_file(self._files, self._data / MARKER_FILE), type=_Marker
+            )
         except FileNotFoundError:
             return None
         except msgspec.MsgspecError as error:
             raise DivergedError(
-                f"{self._data / NOTE_FILE} cannot be read: {error}; remove this member and add a "
+                f"{self._data / MARKER_FILE} cannot be read: {error}; remove this member and add a "
                 "new one with an empty data directory"
             ) from error
-        return Position(note.index, note.term)
+        return Position(marker.index, marker.term)
 
     def remove(self) -> None:
-        """Removes it durably; call it after the journal was reset."""
+        """Remove the marker durably. Call this after resetting the journal."""
         with contextlib.suppress(FileNotFoundError):
-            self._files.unlink(self._data / NOTE_FILE)
+            self._files.unlink(self._data / MARKER_FILE)
         self._files.sync_directory(self._data)
 
 
-def bootstrap(journal: Journal, machine: StateMachine, founders: Configuration) -> None:
-    """Puts the first configuration into a founder's new state machine, at position (1, 0).
+def bootstrap(journal: Journal, machine: StateMachine, initial: Configuration) -> None:
+    """Store the initial configuration in an initial member's new state machine, at (1, 0).
 
-    No entry holds that configuration, so a joiner must begin with a snapshot. It does: its log
-    begins at entry 0, a founder's at entry 1. After a crash on the way the next start repeats this.
+    No log entry contains this configuration, so a joining node must start from a snapshot. It
+    always does, because its log starts at index 0 and an initial member's at index 1. If a crash
+    interrupts this function, the next start repeats it.
     """
-    if machine.position() != Position(0, 0) or not founders.members:
+    if machine.position() != Position(0, 0) or not initial.members:
         return
     if journal.last_index == 0:
-        journal.reset(*FOUNDING_POSITION)
-    if journal.first_index == FOUNDING_POSITION.index:
-        machine.apply([], FOUNDING_POSITION, encode_configuration(founders))
+        journal.reset(*BOOTSTRAP_POSITION)
+    if journal.first_index == BOOTSTRAP_POSITION.index:
+        machine.apply([], BOOTSTRAP_POSITION, encode_configuration(initial))
 
 
 def reconcile(
-    journal: Journal, applied: Position, note: InstallNote, report: Callable[[str], None]
+    journal: Journal, applied: Position, marker: InstallMarker, report: Callable[[str], None]
 ) -> None:
-    """Makes sure that the journal holds the applied entry; raises DivergedError if it cannot."""
+    """Ensure that the journal contains the last applied entry, or raise DivergedError."""
     first, last = journal.first_index, journal.last_index
-    holds = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
-    installing = note.read()
-    if not holds:
+    contains = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
+    installing = marker.read()
+    if not contains:
         if installing != applied:
             raise DivergedError(
                 f"the state has applied entry {applied.index} of term {applied.term}, but the "
-                f"journal holds entries {first} to {last} and not that one: one of the two was "
-                f"damaged or comes from elsewhere. {WITHOUT_JOURNAL}"
+                f"journal (entries {first} to {last}) does not contain it: one of the two is "
+                f"corrupt or belongs to another node. {LOST_JOURNAL_ADVICE}"
             )
-        report(f"finishing the install of the snapshot at entry {applied.index}")
+        report(f"completing the installation of the snapshot at entry {applied.index}")
         journal.reset(*applied)
     if installing is not None:
-        note.remove()
+        marker.remove()
 
 
 def configuration_on_disk(journal: Journal, applied: int, stored: bytes) -> Configuration:
-    """The configuration in force: the stored one, and the changes in the log above `applied`."""
+    """Return the current configuration: the stored one plus the logged changes after `applied`."""
     first = max(applied + 1, journal.first_index)
     entries = journal.view(first, max(first, journal.last_index + 1))
     changes = [entry.payload[1:] for entry in entries if entry.payload[:1] == MEMBERSHIP]
@@ -121,10 +117,10 @@ def configuration_on_disk(journal: Journal, applied: int, stored: bytes) -> Conf
 
 
 def make_sole_member(journal: Journal, machine: StateMachine, member: Member) -> None:
-    """Ends a cluster on this disk and begins one of this member alone, with the same state.
+    """Turn this node's data into a new single-member cluster with the same state.
 
-    Every entry of the log is applied, committed or not: only the lost members could tell which, and
-    an entry that was left out might be a write that was acknowledged.
+    Every log entry is applied, committed or not. Only the lost members knew which were committed,
+    and a skipped entry could be an acknowledged write.
     """
     last = Position(journal.last_index, journal.term_at(journal.last_index))
     applied = machine.position().index

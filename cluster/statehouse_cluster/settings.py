@@ -1,110 +1,104 @@
-"""Defines the settings of a node's consensus."""
+"""Configuration of the consensus layer."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import LEVEL_MIN
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from statehouse_cluster.disk.identity import DataDirectory
-    from statehouse_cluster.interfaces import Certificates
+from statehouse_cluster.disk.identity import DataDirectory
+from statehouse_cluster.interfaces import LEVEL_MIN, Certificates
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """Seconds, all of them.
+    """Raft timeouts and intervals, in seconds.
 
-    The defaults suit three nodes that share two busy cores. A follower misses ten heartbeats before
-    it campaigns; if the leader's process dies, its closed links show that at once.
+    The defaults suit three nodes that share two busy CPU cores. A follower misses ten heartbeats
+    before it campaigns. If the leader's process dies, its closed connections reveal that sooner.
     """
 
     heartbeat_s: float = 0.1
-    """How often an idle leader sends."""
+    """Interval between the heartbeats of an idle leader."""
     commit_notice_s: float = 0.01
-    """How soon an idle leader announces a commit."""
+    """Delay before an idle leader announces a new commit index."""
     election_min_s: float = 1.0
-    """A follower campaigns after a silence between this and `election_max_s`. For this long a
-    leader cannot be deposed."""
+    """The election timeout is chosen at random between this and `election_max_s`. A leader that
+    was heard from within this time cannot be deposed."""
     election_max_s: float = 1.6
     hasten_max_s: float = 0.3
-    """After the leader has closed its link, a follower waits between 0.05 and this."""
+    """When the leader's connection closes, a follower campaigns after between 0.05 and this."""
     prevote_retry_s: float = 0.1
-    """How often a node repeats its PreVote."""
+    """Interval between PreVote retries."""
     leader_fallback_s: float = 2.0
-    """A leader steps down after this long without answers from a majority."""
+    """A leader steps down after this long without responses from a quorum (CheckQuorum)."""
     transfer_s: float = 2.0
-    """A leadership transfer fails after this."""
+    """Timeout of a leadership transfer."""
     poll_s: float = 0.02
-    """The longest the raft thread sleeps while it is connecting to a peer."""
+    """The longest that the Raft thread sleeps while it is connecting to a peer."""
     status_s: float = 0.05
-    """The longest time between two published statuses while indexes move."""
+    """The longest interval between published statuses while indexes are advancing."""
     learner_silence_s: float = 30.0
     """Adding a node fails after this long without progress."""
 
     def __post_init__(self) -> None:
         if not 0 < self.poll_s <= self.heartbeat_s:
-            raise ValueError("poll_s must be positive and not above heartbeat_s")
+            raise ValueError("poll_s must be positive and at most heartbeat_s")
         if not 0 <= self.commit_notice_s <= self.heartbeat_s:
-            raise ValueError("commit_notice_s must not be negative, nor above heartbeat_s")
+            raise ValueError("commit_notice_s must be between 0 and heartbeat_s")
         if not 4 * self.heartbeat_s <= self.election_min_s < self.election_max_s:
             raise ValueError(
                 "election_min_s must be at least 4 heartbeats and below election_max_s"
             )
         if self.leader_fallback_s < self.election_min_s:
-            raise ValueError("leader_fallback_s must not be below election_min_s")
+            raise ValueError("leader_fallback_s must be at least election_min_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """How much a leader accepts at once."""
+    """Limits on batching, queueing and disk usage."""
 
     group_commands_max: int = 1024
-    """Commands that share one log entry."""
+    """Commands per log entry."""
     group_bytes_max: int = 4 * 1024 * 1024
-    """Bytes of commands in one log entry; no command may be larger."""
+    """Bytes of commands per log entry, and therefore also per command."""
     entries_in_flight_max: int = 256
-    """Entries that are proposed but not committed; further commands wait in the queue."""
+    """Entries proposed but not yet committed. Further commands wait in the queue."""
     bytes_in_flight_max: int = 16 * 1024 * 1024
-    """Bytes of these entries, but for the last; heartbeats wait behind them on the links."""
+    """Total size of the entries in flight, excluding the last. Heartbeats queue after them."""
     queue_commands_max: int = 8192
-    """Commands that wait or are in flight; further ones are refused."""
+    """Commands queued or in flight. Further commands are rejected."""
     apply_entries_max: int = 64
-    """Entries applied in one atomic step."""
+    """Entries applied in one atomic batch."""
     apply_bytes_max: int = 8 * 1024 * 1024
-    """Bytes of these entries, but for the last."""
+    """Total size of the entries in one batch, excluding the last."""
     journal_bytes_retained_max: int = 64 * 1024 * 1024
-    """Above this the journal is cut to half of it, as far as the state machine is durable."""
+    """A larger journal is compacted to half this size, but never past the durable state."""
     disk_reserve_bytes: int = 0
-    """A node with less free on its disk tells its leader that it has no room."""
+    """A node with less free disk space reports to the leader that its disk is full."""
     journal_bytes_held_max: int = 4 * 1024 * 1024 * 1024
-    """What the journal may grow to while a follower still needs it, or the size of the state that
-    it fetches if that is larger; at most a quarter of its disk's free space beyond the reserve."""
+    """How large the journal may grow while a follower still needs it. Raised to the size of the
+    snapshot being sent, and capped at a quarter of the free disk space above the reserve."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSettings:
-    """A node's place in its cluster. Addresses are host:port."""
+    """A node's cluster configuration. Addresses are host:port."""
 
     name: str
-    """The node's id in the log; one member at a time has it."""
+    """The Raft node ID, unique among the current members."""
     directory: DataDirectory
-    """The locked data directory. Consensus keeps identity.json, journal/, incoming/ and outgoing/
-    there."""
+    """The locked data directory, for identity.json, journal/, incoming/ and outgoing/."""
     peer_listen: str = ""
-    """Where this node listens for peers; empty for a node that stays alone."""
+    """The address on which to listen for peers; empty for a standalone node."""
     client_address: str = ""
-    """Where this node listens for clients; peers send them here."""
+    """The address to which peers redirect clients."""
     peers: Mapping[str, str] = field(default_factory=dict)
-    """The peer address of each founding member by name, this one included; empty for one node."""
+    """Peer addresses of the initial members by name, including this one; empty for one node."""
     join: bool = False
-    """Whether the node waits until a cluster adds it."""
+    """Whether to wait to be added to an existing cluster instead of bootstrapping one."""
     level: int = LEVEL_MIN
-    """The highest feature level that this program knows; what that means is the machine's."""
+    """The highest feature level that this release supports. The state machine defines levels."""
     certificates: Certificates | None = None
-    """With them all connections between nodes are encrypted; None: none is."""
+    """Credentials for mutual TLS between nodes; None for plaintext connections."""
     timing: Timing = field(default_factory=Timing)
     bounds: Bounds = field(default_factory=Bounds)

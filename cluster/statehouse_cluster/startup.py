@@ -1,6 +1,6 @@
-"""Starts a node's consensus: identity, formation, journal and state, links, then Raft.
+"""Starts the consensus layer: identity, bootstrap, journal and state, peer links, then Raft.
 
-Runs on the raft thread. It must not know rounds or requests.
+Runs on the Raft thread.
 """
 
 from __future__ import annotations
@@ -8,61 +8,57 @@ from __future__ import annotations
 import contextlib
 import random
 import secrets
+import socket
+import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from statehouse_cluster.disk.files import Files
+from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.disk.record import WITHOUT_JOURNAL
+from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
+from statehouse_cluster.interfaces import Certificates, StateMachine
 from statehouse_cluster.membership.admission import Admission
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, form
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, bootstrap_cluster
 from statehouse_cluster.network.addresses import parse
-from statehouse_cluster.network.handshake import Hello, outdated
+from statehouse_cluster.network.handshake import Hello, Purpose, outdated
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller, WaitGate, Wakeup, offload
 from statehouse_cluster.network.probe import ProbeError, open_stream
+from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft import version_check
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.recovery import (
-    InstallNote,
+    InstallMarker,
     bootstrap,
     configuration_on_disk,
     reconcile,
 )
+from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
-if TYPE_CHECKING:
-    import socket
-    import threading
-    from collections.abc import Callable
-
-    from statehouse_cluster.disk.files import Files
-    from statehouse_cluster.disk.identity import DataDirectory, Identity
-    from statehouse_cluster.interfaces import Certificates, StateMachine
-    from statehouse_cluster.network.handshake import Purpose
-    from statehouse_cluster.network.tls import Stream
-    from statehouse_cluster.settings import ClusterSettings
-
-_CONNECT_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 
 
 class StartupStoppedError(Exception):
-    """The node was stopped while it started."""
+    """The node was stopped during startup."""
 
 
 class StartupError(Exception):
-    """The node cannot start with these settings and this data; the text says what to do."""
+    """The node cannot start with these settings and data. The message says what to do."""
 
 
 @dataclass
 class Parts:
-    """The parts of a running node's consensus; only the raft thread uses them."""
+    """The components of a running node's consensus layer, owned by the Raft thread."""
 
     settings: ClusterSettings
     identity: Identity
@@ -74,22 +70,22 @@ class Parts:
     poller: Poller
     gate: WaitGate
     wakeup: Wakeup
-    note: InstallNote
+    note: InstallMarker
     listener: socket.socket | None
     report: Callable[[str], None]
 
     def hello(self, purpose: Purpose) -> Hello:
-        """The hello with which this node opens a connection."""
+        """Return this node's hello for a new connection."""
         return msgspec.structs.replace(self.admission.me, purpose=purpose)
 
     def install_fetched(self) -> None:
-        """Installs a snapshot that has arrived, if it is still ahead of the state."""
+        """Install a downloaded snapshot, if it is still newer than the applied state."""
         fetched = self.snapshots.take_fetched()
         cluster_id = self.links.me.cluster_id
         if fetched is None or fetched.position.index <= self.engine.applied_index():
             return
         if not cluster_id:
-            return  # The cluster that called this joiner has left.
+            return  # The cluster that was adding this node has disconnected.
         if self.identity.cluster_id != cluster_id:
             self.update_identity(cluster_id=cluster_id)
         self.note.write(fetched.position)
@@ -99,28 +95,28 @@ class Parts:
             self.report(f"installed the snapshot at entry {fetched.position.index}")
 
     def note_removal(self) -> None:
-        """Stores once that this node was removed."""
+        """Persist that this node was removed, the first time it finds out."""
         if self.engine.removed and not self.identity.removed:
             self.update_identity(removed=True)
-            self.report("this node was removed from its cluster; it serves no more")
+            self.report("this node was removed from its cluster and no longer serves requests")
 
     def adopt_cluster(self, cluster_id: str) -> None:
-        """A joiner answers to the cluster that calls it, and belongs to it with its first snapshot.
+        """Set the cluster that a joining node accepts connections from; "" accepts any.
 
-        "" lets the next cluster call.
+        The cluster ID is persisted only with the first snapshot.
         """
         self.links.me = msgspec.structs.replace(self.links.me, cluster_id=cluster_id)
         if cluster_id:
-            self.report(f"called by cluster {cluster_id}")
+            self.report(f"contacted by cluster {cluster_id}")
 
     def update_identity(self, **changes: Any) -> None:
-        """Stores changes of the identity; durable when it returns."""
+        """Durably update fields of the identity."""
         identity = msgspec.structs.replace(self.identity, **changes)
         self.settings.directory.store(identity)
         self.identity = identity
 
     def close(self) -> None:
-        """Closes sockets and files. Everything acknowledged is synced already."""
+        """Close sockets and files. Everything that was acknowledged is already durable."""
         self.snapshots.close()
         self.links.close()
         if self.listener is not None:
@@ -138,16 +134,22 @@ def start_parts(
     stop: threading.Event,
     report: Callable[[str], None],
 ) -> Parts:
-    """Starts a node until it can run rounds.
+    """Start all components, blocking until the Raft loop can run.
 
-    Raises StartupStoppedError, StartupError, BootstrapError, IdentityError,
-    JournalCorruptError, DivergedError or OSError; each says in words what happened and what to do.
+    Raises:
+        StartupStoppedError: `stop` was set.
+        StartupError: The settings do not fit the data, or the peer address is unavailable.
+        BootstrapError: The initial members cannot form a cluster.
+        IdentityError: The data directory cannot be used by this node.
+        JournalCorruptError: The journal is corrupt.
+        DivergedError: The journal and the state machine do not match.
+        OSError: An I/O operation failed.
     """
     version_check.check()
     identity = identify(settings)
     listener = _listen(settings)
     try:
-        identity = _belong(settings, identity, listener, stop, report)
+        identity = _bootstrap_if_new(settings, identity, listener, stop, report)
         return _assemble(settings, machine, identity, listener, report)
     except BaseException:
         if listener is not None:
@@ -156,7 +158,7 @@ def start_parts(
 
 
 def identify(settings: ClusterSettings) -> Identity:
-    """Who this node is; StartupError if it may not take part any more, or IdentityError."""
+    """Load or create the identity. Raises StartupError for a removed or rolled-back node."""
     identity = settings.directory.identify(settings.name)
     if identity.removed:
         raise StartupError(
@@ -176,16 +178,16 @@ def open_disk(
     report: Callable[[str], None],
     open_journal: Callable[..., Journal] = Journal.open,
     boot_id: str = "",
-) -> tuple[Identity, Journal, InstallNote]:
-    """Opens journal and state, and brings them together.
+) -> tuple[Identity, Journal, InstallMarker]:
+    """Open the journal and reconcile it with the state machine.
 
-    The start is counted, with `boot_id` or a random one, before any message can leave.
-    Raises StartupError, JournalCorruptError, DivergedError or OSError.
+    Also persists this start, with `boot_id` or a random ID, before any message can be sent. Raises
+    StartupError, JournalCorruptError, DivergedError or OSError.
     """
     directory = settings.directory
     _require_journal(identity, directory, files)
     journal = open_journal(directory.journal, files, report=report)
-    note = InstallNote(directory.path, files)
+    note = InstallMarker(directory.path, files)
     bootstrap(journal, machine, Configuration(identity.bound_members))
     reconcile(journal, machine.position(), note, report)
     applied = machine.position().index
@@ -200,8 +202,8 @@ def open_disk(
     return identity, journal, note
 
 
-def introduce(settings: ClusterSettings, identity: Identity) -> Hello:
-    """How the node introduces itself to its peers."""
+def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
+    """Build the hello that this node sends to its peers."""
     return Hello(
         purpose="raft",
         name=identity.name,
@@ -223,11 +225,11 @@ def _listen(settings: ClusterSettings) -> socket.socket | None:
     except OSError as error:
         raise StartupError(
             f"cannot listen for peers on {settings.peer_listen}: {error.strerror or error}; stop "
-            "what uses the address, or choose another one"
+            "the process that uses the address, or choose another one"
         ) from error
 
 
-def _belong(
+def _bootstrap_if_new(
     settings: ClusterSettings,
     identity: Identity,
     listener: socket.socket | None,
@@ -237,13 +239,13 @@ def _belong(
     if identity.cluster_id or settings.join:
         if listener is None and (settings.join or len(identity.bound_members) > 1):
             raise StartupError(
-                f"{settings.name} belongs to a cluster and needs an address for its peers; give "
-                "the one it had as --peer-listen"
+                f"{settings.name} belongs to a cluster and needs a peer address; set --peer-listen "
+                "to the one it used before"
             )
         return identity
     peers = dict(settings.peers) or {settings.name: settings.peer_listen}
     try:
-        return form(
+        return bootstrap_cluster(
             settings.directory,
             identity,
             peers,
@@ -269,7 +271,7 @@ def _assemble(
     poller = Poller()
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)
-    me = introduce(settings, identity)
+    me = build_hello(settings, identity)
     admission = _admission(me, identity, lambda: parts, report)
     randomness = random.Random()
     certificates = settings.certificates
@@ -332,20 +334,20 @@ def _admission(
         me,
         lambda cluster_id: parts().adopt_cluster(cluster_id),
         report,
-        hang_up=lambda name: parts().links.hang_up(name),
+        disconnect=lambda name: parts().links.disconnect(name),
         update=lambda **changes: parts().update_identity(**changes),
-        inquire=lambda address, hello, done: parts().links.inquire(address, hello, done),
+        send_probe=lambda address, hello, done: parts().links.send_probe(address, hello, done),
         clock=time.monotonic,
         seen=identity.peers,
     )
 
 
 def _require_journal(identity: Identity, directory: DataDirectory, files: Files) -> None:
-    """StartupError if the journal is lost: the node has forgotten its votes with it."""
+    """Raise StartupError if the journal, and with it the node's vote, has been lost."""
     if identity.begun and not files.list_directory(directory.journal):
         raise StartupError(
             f"{directory.journal} is empty, but {identity.name} has run before: its journal is "
-            f"lost. {WITHOUT_JOURNAL}"
+            f"lost. {LOST_JOURNAL_ADVICE}"
         )
 
 
@@ -357,10 +359,10 @@ def _open_snapshot(
     )
     try:
         address = admission.address_of(leader)
-        connection, reply = open_stream(address, hello, _CONNECT_S, certificates)
+        connection, reply = open_stream(address, hello, _CONNECT_TIMEOUT_S, certificates)
     except (ProbeError, KeyError) as error:
         raise ConnectionError(str(error)) from error
     if not reply.ok:
         connection.close()
-        raise ConnectionError(f"{leader} refused to send a snapshot: {reply.text}")
+        raise ConnectionError(f"{leader} rejected the snapshot request: {reply.text}")
     return connection

@@ -20,7 +20,7 @@ from statehouse_cluster import recovery
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError
-from statehouse_cluster.network.cert_identity import Names
+from statehouse_cluster.network.cert_identity import IdentityPatterns
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
 from statehouse_server import addresses, config, process
@@ -137,7 +137,7 @@ def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
     hosts = [] if address.is_wildcard() else [address.host]
     try:
-        names = Names(settings.names)
+        names = IdentityPatterns(settings.names)
     except ValueError as error:
         raise config.ConfigError(f"names: {error}") from None
     folder = Path(settings.secure)

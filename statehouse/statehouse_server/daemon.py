@@ -26,7 +26,7 @@ from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DirectoryInUseError, IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError
-from statehouse_cluster.network.certificates import WRONG_TIMES, CertificateError
+from statehouse_cluster.network.certificates import VALIDITY_ERROR_CODES, CertificateError
 from statehouse_cluster.recovery import DivergedError
 from statehouse_cluster.settings import Bounds, ClusterSettings
 from statehouse_cluster.startup import StartupError
@@ -185,7 +185,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         compare_interval_s=settings.compare_interval_s,
         secure=Path(settings.secure) if settings.secure else None,
         stale_without_leader_s=settings.stale_without_leader_s,
-        **({} if certificates is None else {"ban": certificates.ban}),
+        **({} if certificates is None else {"ban": certificates.set_revocations}),
     )
     node.start()
     monitor = None
@@ -363,7 +363,10 @@ def exit_code_of(error: BaseException) -> int:
         # After a power cut the name server may start later.
         taken = taken or isinstance(cause, socket.gaierror)
         # The clock may be set after the start, and new certificates may come.
-        early = isinstance(cause, SSLCertVerificationError) and cause.verify_code in WRONG_TIMES
+        early = (
+            isinstance(cause, SSLCertVerificationError)
+            and cause.verify_code in VALIDITY_ERROR_CODES
+        )
         # RocksDB reports errors of the system as text.
         if taken or early or isinstance(cause, DirectoryInUseError) or _NO_SPACE in str(cause):
             return EXIT_TRY_LATER

@@ -16,7 +16,7 @@ TIMEOUT_S = 120.0
 
 def add(client: Statehouse, peer_address: str) -> None:
     """Add the joining node at this address. Always retries once, which tests idempotence."""
-    done = f"at {peer_address} belongs to this cluster already"
+    done = f"at {peer_address} is already a member of this cluster"
     _repeat(lambda: list(client.cluster.add_member(peer_address)), done, f"the node {done}")
 
 

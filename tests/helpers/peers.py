@@ -16,9 +16,9 @@ from statehouse_cluster.interfaces import Certificates, Member
 from statehouse_cluster.network.handshake import (
     Hello,
     HelloReply,
+    check_hello,
     decode_reply,
     encode_hello,
-    judge,
 )
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
@@ -109,7 +109,7 @@ class Peer:
             state="member",
             members=self.members,
         )
-        return judge(hello, me, self.members)
+        return check_hello(hello, me, self.members)
 
     def on_connected(self, name: str) -> None:
         self.connected.append(name)
@@ -117,7 +117,7 @@ class Peer:
     def on_disconnected(self, name: str) -> None:
         self.disconnected.append(name)
 
-    def on_refused(self, name: str, reply: HelloReply) -> None:
+    def on_rejected(self, name: str, reply: HelloReply) -> None:
         self.refusals.append((name, reply.code))
 
     def on_message(self, name: str, message: dict[str, object]) -> None:

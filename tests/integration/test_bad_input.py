@@ -427,7 +427,7 @@ def test_invalid_membership_changes_are_rejected(unharmed, cluster, client, fres
     with pytest.raises(MembershipError, match="only a node started with --join"):
         list(client.cluster.add_member(other.node(1).peer_address))
     for address in ("127.0.0.1:1", cluster.node(1).client_address):
-        with pytest.raises(MembershipError, match="no node answers"):
+        with pytest.raises(MembershipError, match="cannot reach a node"):
             list(client.cluster.add_member(address))
     for address in ("", "nonsense", "127.0.0.1:0", "127.0.0.1:99999"):
         with pytest.raises(InvalidRequestError, match="port"):
@@ -449,7 +449,7 @@ def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
     joiner = other.join(2)
     command = [*DAEMON, "--listen", "127.0.0.1:0", "--data", str(tmp_path / "alone")]
     with running(command, tmp_path / "log") as (_, address), Statehouse(address) as client:
-        with pytest.raises(MembershipError, match="founded without an address for its peers"):
+        with pytest.raises(MembershipError, match="bootstrapped without a peer address"):
             list(client.cluster.add_member(joiner))
         with pytest.raises(MembershipError, match="n1 is the only member"):
             client.cluster.remove_member("n1")

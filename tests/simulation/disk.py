@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from statehouse_cluster.disk.identity import Identity
     from statehouse_cluster.interfaces import Position
-    from statehouse_cluster.recovery import InstallNote
+    from statehouse_cluster.recovery import InstallMarker
 
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
@@ -118,9 +118,9 @@ class WatchedJournal(Journal):
         journal._mark = world.mark
         return journal
 
-    def cut_to(self, index: int) -> None:
+    def compact_to(self, index: int) -> None:
         before = self.first_index
-        super().cut_to(index)
+        super().compact_to(index)
         if self.first_index != before:
             self._mark("journal cut")
 
@@ -133,7 +133,7 @@ class WatchedJournal(Journal):
 class CrashingNote:
     """The note of an install, with a power loss beside its steps when one is due."""
 
-    def __init__(self, note: InstallNote, maybe_crash: Callable[[str], None]) -> None:
+    def __init__(self, note: InstallMarker, maybe_crash: Callable[[str], None]) -> None:
         self._note = note
         self._maybe_crash = maybe_crash
 

@@ -83,7 +83,7 @@ class SimulatedLinks:
         link = self._outgoing.pop(name, None)
         if link is not None:
             self._close(link)
-        self.hang_up(name)
+        self.disconnect(name)
 
     def send(self, name: str, message: Mapping[str, object]) -> bool:
         payload = encode(message)
@@ -97,9 +97,11 @@ class SimulatedLinks:
         link = self._outgoing.get(name)
         return link is not None and self._network.is_full(link)
 
-    def inquire(self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]) -> None:
+    def send_probe(
+        self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]
+    ) -> None:
         """Asks whoever listens at the address who it is."""
-        self._network.inquire(self.node, address, hello, done)
+        self._network.send_probe(self.node, address, hello, done)
 
     def close(self) -> None:
         """The process has ended: nobody dials any more."""
@@ -113,7 +115,7 @@ class SimulatedLinks:
             return
         reply = self._admission.admit(hello)
         if reply.ok:
-            self.hang_up(hello.name)
+            self.disconnect(hello.name)
             self.incoming[hello.name] = connection
         self._network.answer(connection, reply)
 
@@ -131,7 +133,7 @@ class SimulatedLinks:
             link.route = None
             self._network.close(connection, notify_receiver=True)
             self._network.dial_later(link)
-            self._admission.on_refused(link.name, reply)
+            self._admission.on_rejected(link.name, reply)
 
     def on_disconnected(self, link: Link) -> None:
         if not link.is_closed:
@@ -173,7 +175,7 @@ class SimulatedLinks:
         if link.connection is not None:
             self._network.close(link.connection, notify_receiver=True)
 
-    def hang_up(self, name: str) -> None:
+    def disconnect(self, name: str) -> None:
         connection = self.incoming.pop(name, None)
         if connection is not None:
             self._network.close(connection, notify_sender=True)

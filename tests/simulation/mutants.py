@@ -258,14 +258,14 @@ _ALL += (
         (
             Edit(
                 admission,
-                "judge",
-                """return refused(me, "retired",""",
-                """return refused(me, "removed",""",
+                "check_hello",
+                """return rejected(me, "retired",""",
+                """return rejected(me, "removed",""",
             ),
             Edit(
                 admission.Admission,
                 "_is_proof",
-                """reply.refused_uuid == self.me.uuid
+                """reply.rejected_uuid == self.me.uuid
         and""",
                 """reply.code == "removed"
         or""",
@@ -275,7 +275,7 @@ _ALL += (
     _one(
         "an older copy is taken back",
         rollback_detection,
-        "forgotten",
+        "detect_rollback",
         "if seen.count > boots.count:",
         'if True:\n        return ""\n    if seen.count > boots.count:',
     ),

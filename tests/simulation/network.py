@@ -96,7 +96,7 @@ class Network:
     def dial_later(self, link: Link) -> None:
         self._dial_after(link, self._random.uniform(0.05, 0.5))
 
-    def inquire(
+    def send_probe(
         self,
         node: SimulatedNode,
         address: str,

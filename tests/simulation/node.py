@@ -51,8 +51,8 @@ LATEST_LEVEL = LEVEL_MIN + 7
 """What the latest release knows. When the cluster is healed, all nodes run that."""
 
 _REPORTS = {
-    "cut off what a crash left unfinished": "journal: cut off what a crash left unfinished",
-    "finishing the install": "interrupted install finished",
+    "truncated a torn write left by a crash": "journal: truncated a torn write left by a crash",
+    "completing the installation": "interrupted install finished",
     "installed the snapshot": "snapshot installed",
     "this node was removed": "removed node noted it",
 }
@@ -189,12 +189,12 @@ class SimulatedNode:
         world.checker.started(self.disk_id, journal.term, journal.vote)
         self._renew()
         admission = Admission(
-            startup.introduce(settings, identity),
+            startup.build_hello(settings, identity),
             lambda cluster_id: self.parts.adopt_cluster(cluster_id),
             self.report,
-            hang_up=lambda name: self.links.hang_up(name),
+            disconnect=lambda name: self.links.disconnect(name),
             update=lambda **changes: self.parts.update_identity(**changes),
-            inquire=lambda address, hello, done: self.links.inquire(address, hello, done),
+            send_probe=lambda address, hello, done: self.links.send_probe(address, hello, done),
             clock=world.clock,
             seen=identity.peers,
         )

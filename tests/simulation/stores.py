@@ -11,7 +11,7 @@ import shutil
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
-from statehouse_cluster.disk.files import read_whole
+from statehouse_cluster.disk.files import read_file
 from statehouse_cluster.interfaces import LEVEL_MIN, Position
 from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.engine import Engine, batches
@@ -161,7 +161,7 @@ def _pack(files: SimulatedFiles, directory: Path, content: bytes) -> None:
 
 
 def _unpack(files: SimulatedFiles, directory: Path) -> bytes:
-    return read_whole(files, directory / "state")
+    return read_file(files, directory / "state")
 
 
 class _EngineView:

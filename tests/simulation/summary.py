@@ -23,7 +23,7 @@ MUST_REACH = (
     "overtaken by a newer connection",
     "window was full",
     "journal cut",
-    "journal: cut off what a crash left unfinished",
+    "journal: truncated a torn write left by a crash",
     "stopped by an error of its disk",
     "start failed by its disk",
     "crashed at an operation of its disk",

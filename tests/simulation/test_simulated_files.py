@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from statehouse_cluster.disk.files import read_whole, write_durably
+from statehouse_cluster.disk.files import read_file, write_durably
 
 from tests.simulation.files import SECTOR_BYTES, Crash, SimulatedFiles
 
@@ -31,7 +31,7 @@ def names(files: SimulatedFiles) -> tuple[str, ...]:
 
 
 def test_a_durable_write_survives_every_crash():
-    assert outcomes(lambda files: write_durably(files, A, b"1"), lambda f: read_whole(f, A)) == {
+    assert outcomes(lambda files: write_durably(files, A, b"1"), lambda f: read_file(f, A)) == {
         b"1"
     }
 
@@ -44,7 +44,7 @@ def test_a_replacement_is_whole_or_has_not_happened():
         files.sync(handle)
         files.rename(ROOT / "a.new", A)
 
-    assert outcomes(make, lambda files: read_whole(files, A)) == {b"old", b"new"}
+    assert outcomes(make, lambda files: read_file(files, A)) == {b"old", b"new"}
 
 
 def test_a_name_that_was_not_synced_may_be_gone():
@@ -70,7 +70,7 @@ def test_what_lies_in_a_directory_that_is_lost_is_lost():
 
     def look(files: SimulatedFiles) -> bool:
         try:
-            return read_whole(files, ROOT / "d" / "a") == b"1"
+            return read_file(files, ROOT / "d" / "a") == b"1"
         except FileNotFoundError:
             return False
 
@@ -172,4 +172,4 @@ def test_after_a_crash_nothing_happens_until_power_is_back():
     with pytest.raises(Crash):
         files.unlink(A)
     files.crash(Random(1))
-    assert read_whole(files, A) == b"old"
+    assert read_file(files, A) == b"old"

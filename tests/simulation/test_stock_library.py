@@ -165,7 +165,7 @@ def test_ours_keeps_all_that_is_not_cut_wherever_a_cut_is_stopped(operation):
         journal.flush()
     disk.crash_at(disk.operation_count + operation)
     try:
-        journal.cut_to(6)
+        journal.compact_to(6)
     except Crash:
         disk.crash(Random(operation))
     else:

@@ -6,7 +6,7 @@ import pytest
 from pysyncobj.journal import MetaStorer
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Position
-from statehouse_cluster.recovery import DivergedError, InstallNote, reconcile
+from statehouse_cluster.recovery import DivergedError, InstallMarker, reconcile
 
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.scripted import wrote
@@ -122,5 +122,5 @@ def test_ours_refuses_to_start_without_the_entries_it_applied():
     journal = Journal.open(Path("/disk/journal"), disk, report=lambda line: None)
     with pytest.raises(DivergedError, match="has applied entry 50 of term 3"):
         reconcile(
-            journal, Position(50, 3), InstallNote(Path("/disk"), disk), report=lambda line: None
+            journal, Position(50, 3), InstallMarker(Path("/disk"), disk), report=lambda line: None
         )

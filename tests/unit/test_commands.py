@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statehouse_cluster.network.certificates import rehearse_handshake
+from statehouse_cluster.network.certificates import handshake_in_memory
 from statehouse_server import cli, config
 from statehouse_server.core.codec import Head
 
@@ -29,7 +29,7 @@ def test_a_node_that_secures_itself_has_all_that_init_makes(tmp_path):
     moved = config.load(flags | {"advertise": "db1.corp:4000"}, {}, None).config
     after = cli.certificates(cli.secured(moved))
     assert admin.read_bytes() == known
-    rehearse_handshake(before.context(accepts=True), after.context(accepts=False))
+    handshake_in_memory(before.context(server_side=True), after.context(server_side=False))
 
     (tmp_path / "data/secure/ca.key").unlink()
     known = after.pem()

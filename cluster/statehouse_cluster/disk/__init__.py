@@ -1,1 +1,1 @@
-"""Keeps what a node must not forget: who it is, its vote and its log."""
+"""A node's persistent Raft state: its identity, its vote and its log."""

@@ -1,27 +1,24 @@
-"""Log entries, lazy ranges of them, and a bounded cache."""
+"""Log entries, lazy views of the log, and a bounded entry cache."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple, overload
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, overload
 
 
 class LogEntry(NamedTuple):
-    """One entry, its fields in the order pysyncobj keeps them."""
+    """A log entry, with its fields in pysyncobj's order."""
 
     payload: bytes
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
 
 
 class LogView(Sequence[LogEntry]):
-    """Entries start..stop-1 of a log, read on access.
+    """A range of log entries that are read on access.
 
-    Not to be used after the log was truncated, cut or reset: it would read the new content.
+    A view is invalid after the log is truncated, compacted or reset: it would read the new content.
     """
 
     __slots__ = ("_indexes", "_read")
@@ -55,11 +52,11 @@ class LogView(Sequence[LogEntry]):
 
 
 _ENTRY_OVERHEAD_BYTES = 256
-"""Approximate memory of the objects around a payload."""
+"""Approximate memory overhead of a cached entry, beyond its payload."""
 
 
 class EntryCache:
-    """Entries by index, up to `bytes_max`; the least recently used one goes first."""
+    """An LRU cache of entries by index, limited to `bytes_max`."""
 
     __slots__ = ("_bytes", "_bytes_max", "_entries")
 
@@ -83,7 +80,7 @@ class EntryCache:
             self._remove(next(iter(self._entries)))
 
     def keep(self, indexes: range) -> None:
-        """Forgets every entry outside `indexes`."""
+        """Evict every entry outside `indexes`."""
         for index in [index for index in self._entries if index not in indexes]:
             self._remove(index)
 

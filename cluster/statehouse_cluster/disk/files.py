@@ -1,87 +1,86 @@
-"""Defines what the journal and the identity need from a disk, and implements it over `os`.
+"""The file system interface of the journal and the identity file, and its implementation.
 
-Callers decide when a thing must be durable; this file only knows how. Everything goes through
-`Files`, so a test can put a simulated disk beneath that forgets what was not synced and fails on
-demand.
+Callers decide when data must be durable. All I/O goes through `Files`, so tests can substitute a
+simulated disk that loses unsynced data and injects errors.
 
-Nothing here retries a sync: after one that failed nobody can say which bytes are on the disk.
+A failed sync is never retried: afterwards it is unknown which bytes reached the disk.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
+import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Protocol
 
 RunLong = Callable[[Callable[[], None]], None]
-"""Runs a disk's long work, and returns or raises as it does; the caller may attend to others
-meanwhile."""
+"""Runs slow disk I/O to completion and propagates its exception. An implementation may serve the
+network while it waits."""
 
-ASIDE_SUFFIX = ".new"
-"""Ends the name of an unfinished file. A crash may leave one; its content means nothing."""
+TEMP_SUFFIX = ".new"
+"""Suffix of a temporary file. A crash may leave one behind; its content is ignored."""
 
 
 class Files(Protocol):
-    """A disk. Every method may raise OSError; sizes and offsets are bytes."""
+    """A file system. Every method may raise OSError; sizes and offsets are in bytes."""
 
     def open(self, path: Path) -> int:
-        """Opens an existing file for reading and writing; the handle is for this object only."""
+        """Open an existing file for reading and writing. The handle is specific to this object."""
 
     def create(self, path: Path) -> int:
-        """Opens an empty file for reading and writing, replacing the content of one that exists."""
+        """Create or truncate a file, and open it for reading and writing."""
 
     def close(self, handle: int) -> None:
-        """Closes the handle. Syncs nothing."""
+        """Close the handle without syncing."""
 
     def read(self, handle: int, offset: int, size_bytes: int) -> bytes:
-        """The bytes at `offset`; fewer than `size_bytes` only at the end of the file."""
+        """Read at `offset`. Returns fewer than `size_bytes` only at the end of the file."""
 
     def write(self, handle: int, offset: int, data: bytes) -> None:
-        """Writes all of `data` at `offset`; on an error any part of it may be written."""
+        """Write all of `data` at `offset`. After an error, any part of it may have been written."""
 
     def size(self, handle: int) -> int:
-        """The length of the file."""
+        """Return the size of the file."""
 
     def truncate(self, handle: int, size_bytes: int) -> None:
-        """Cuts the file to `size_bytes`."""
+        """Truncate the file to `size_bytes`."""
 
     def sync_data(self, handle: int) -> None:
-        """Returns when the content and the length are on the disk."""
+        """Make the file's content and size durable (fdatasync)."""
 
     def sync(self, handle: int) -> None:
-        """Returns when the content and all metadata of the file are on the disk."""
+        """Make the file's content and all of its metadata durable (fsync)."""
 
     def sync_directory(self, path: Path) -> None:
-        """Returns when the names in the directory are on the disk."""
+        """Make the directory's entries durable."""
 
     def rename(self, source: Path, target: Path) -> None:
-        """Renames a file in one step, replacing `target` if it exists."""
+        """Rename a file atomically, replacing `target` if it exists."""
 
     def unlink(self, path: Path) -> None:
-        """Removes a file."""
+        """Remove a file."""
 
     def make_directory(self, path: Path) -> None:
-        """Makes the directory and its parents; nothing happens if it exists."""
+        """Create the directory and its parents, unless it exists."""
 
     def list_directory(self, path: Path) -> list[str]:
-        """The names in a directory, sorted."""
+        """Return the sorted names in a directory."""
 
     def remove_tree(self, path: Path) -> None:
-        """Removes a directory and all in it; nothing happens if there is none."""
+        """Remove a directory recursively, if it exists."""
 
     def free_bytes(self, path: Path) -> int:
-        """Bytes that may still be written to the disk on which a directory lies."""
+        """Return the free space on the file system that contains `path`."""
 
 
 class RealFiles:
-    """`Files` over the operating system; handles are file descriptors.
+    """`Files` on the real file system; handles are file descriptors.
 
-    `os.pwrite` and `os.fdatasync` release the GIL: other threads run while the disk works.
+    `os.pwrite` and `os.fdatasync` release the GIL, so other threads run during disk I/O.
     """
 
     def open(self, path: Path) -> int:
@@ -97,15 +96,15 @@ class RealFiles:
         data = os.pread(handle, size_bytes, offset)
         if len(data) == size_bytes or not data:
             return data
-        pieces = [data]
-        got_bytes = len(data)
-        while got_bytes < size_bytes:
-            data = os.pread(handle, size_bytes - got_bytes, offset + got_bytes)
+        chunks = [data]
+        read_bytes = len(data)
+        while read_bytes < size_bytes:
+            data = os.pread(handle, size_bytes - read_bytes, offset + read_bytes)
             if not data:
                 break
-            pieces.append(data)
-            got_bytes += len(data)
-        return b"".join(pieces)
+            chunks.append(data)
+            read_bytes += len(data)
+        return b"".join(chunks)
 
     def write(self, handle: int, offset: int, data: bytes) -> None:
         written_bytes = os.pwrite(handle, data, offset)
@@ -120,15 +119,22 @@ class RealFiles:
         os.ftruncate(handle, size_bytes)
 
     def sync_data(self, handle: int) -> None:
-        os.fdatasync(handle)
+        if sys.platform == "linux":
+            os.fdatasync(handle)
+        else:
+            self.sync(handle)
 
     def sync(self, handle: int) -> None:
-        os.fsync(handle)
+        if sys.platform == "darwin":
+            # On macOS, fsync does not flush the drive's write cache.
+            fcntl.fcntl(handle, fcntl.F_FULLFSYNC)
+        else:
+            os.fsync(handle)
 
     def sync_directory(self, path: Path) -> None:
         handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(handle)
+            self.sync(handle)
         finally:
             os.close(handle)
 
@@ -153,13 +159,13 @@ class RealFiles:
         return disk.f_bavail * disk.f_frsize
 
 
-def at_once(work: Callable[[], None]) -> None:
-    """A `RunLong` that attends to nobody."""
+def run_inline(work: Callable[[], None]) -> None:
+    """A `RunLong` that runs the work on the calling thread."""
     work()
 
 
-def read_whole(files: Files, path: Path) -> bytes:
-    """The content of a file; FileNotFoundError if there is none."""
+def read_file(files: Files, path: Path) -> bytes:
+    """Return the content of a file. Raises FileNotFoundError if it does not exist."""
     handle = files.open(path)
     try:
         return files.read(handle, 0, files.size(handle))
@@ -168,22 +174,22 @@ def read_whole(files: Files, path: Path) -> bytes:
 
 
 def write_durably(files: Files, path: Path, data: bytes) -> None:
-    """Replaces the content of `path` atomically; it is on the disk when this returns.
+    """Replace the content of `path` atomically and durably.
 
-    Writes another file, syncs it, renames it, syncs the directory. Whenever the machine stops,
-    `path` holds its old content or all of `data`, never a part.
+    Writes and syncs a temporary file, renames it, then syncs the directory. After a crash at any
+    point, `path` contains either its old content or all of `data`.
     """
-    aside = path.with_name(path.name + ASIDE_SUFFIX)
-    handle = files.create(aside)
+    temporary = path.with_name(path.name + TEMP_SUFFIX)
+    handle = files.create(temporary)
     try:
         files.write(handle, 0, data)
         files.sync(handle)
     except OSError:
-        # Half of a file would take room on a disk that may be full.
+        # Do not leave a partial file on a disk that may be full.
         with contextlib.suppress(OSError):
-            files.unlink(aside)
+            files.unlink(temporary)
         raise
     finally:
         files.close(handle)
-    files.rename(aside, path)
+    files.rename(temporary, path)
     files.sync_directory(path.parent)

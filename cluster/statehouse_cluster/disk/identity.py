@@ -1,9 +1,8 @@
-"""Stores who a node is in `identity.json`, and locks its data directory.
+"""Locks the data directory and stores the node's identity in `identity.json`.
 
-The uuid belongs to the disk: it is made with the directory and lost with it. The identity is
-durable when `store` returns. If the file is damaged, or missing beside data, the node does not
-start: with its identity it has lost its votes and acknowledgements. It must not know how a cluster
-is formed, nor what the data means.
+The UUID identifies the data directory: it is generated with the directory and lost with it. If the
+identity file is corrupt, or missing while data exists, the node refuses to start, because it can no
+longer honor its earlier votes and acknowledgements.
 """
 
 from __future__ import annotations
@@ -14,23 +13,16 @@ import os
 import re
 import uuid
 from itertools import chain
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
-from statehouse_cluster.disk.files import RealFiles, read_whole, write_durably
-from statehouse_cluster.disk.incarnation import Boots, LastSeen
+from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_durably
+from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
 
-if TYPE_CHECKING:
-    from pathlib import Path
-    from typing import Final
-
-    from statehouse_cluster.disk.files import Files
-
-
 FORMAT_VERSION: Final = 2
-_READABLE_VERSIONS: Final = (1, 2)
 IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "LOCK"
 
@@ -38,88 +30,88 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _DATA: Final = ("journal", "state")
 LAYOUT: Final = (*_DATA, "incoming", "outgoing")
 _ADVICE: Final = (
-    "do not repair it; remove this member from its cluster, start it with --join and another data "
-    "directory, and add it again; if it is the only one, restore a backup"
+    "do not repair it: remove this member from the cluster, start it with --join and a new data "
+    "directory, and add it again. If it is the only member, restore a backup"
 )
 
 
 class IdentityError(Exception):
-    """This node cannot use the data directory; the text says why and what to do."""
+    """This node cannot use the data directory. The message says why and what to do."""
 
 
 class IdentityCorruptError(IdentityError):
-    """identity.json is damaged, or missing beside data."""
+    """`identity.json` is corrupt, or missing although the directory contains data."""
 
-    def __init__(self, path: Path, what: str) -> None:
-        super().__init__(f"{path}: {what}; {_ADVICE}")
+    def __init__(self, path: Path, reason: str) -> None:
+        super().__init__(f"{path}: {reason}; {_ADVICE}")
         self.path = path
 
 
 class DirectoryInUseError(IdentityError):
-    """Another process has the data directory open."""
+    """Another process has locked the data directory."""
 
     def __init__(self, path: Path, process: str) -> None:
         super().__init__(
-            f"data directory {path} is in use by process {process}; stop that first, or give the "
-            "directory that you meant"
+            f"data directory {path} is in use by process {process}; stop that process or choose "
+            "another directory"
         )
 
 
 class DirectoryPermissionError(IdentityError):
-    """Another user has made files in the data directory, as whoever restores a backup as root."""
+    """Files in the data directory belong to another user, for example after a restore as root."""
 
     def __init__(self, path: Path, file: Path) -> None:
         super().__init__(
-            f"this user may not read and write {file}: give all of {path} to the user that runs "
-            f"the node, by `chown -R USER {path}`"
+            f"permission denied for {file}: the user that runs the node must own all of {path}; "
+            f"run `chown -R USER {path}`"
         )
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """Who a node is, and what it remembers of other members' disks."""
+    """A node's identity, and what it last saw of its peers. The field names are stored on disk."""
 
     name: str
     uuid: str
     cluster_id: str = ""
-    """Empty until the node belongs to a cluster, by founding it or by being added."""
+    """Empty until the node has bootstrapped or joined a cluster."""
     bound_members: tuple[Member, ...] = ()
-    """The one first configuration this disk has agreed to; empty: none, or it did not found."""
+    """The initial configuration that this node agreed to during bootstrap, if any."""
     begun: bool = False
-    """Whether its journal was made. If it is missing later, the node's votes are lost."""
+    """Whether the journal was created. If so, a missing journal means that votes were lost."""
     removed: bool = False
-    """Whether its cluster removed it. It may never take part again."""
+    """Whether the node was removed from its cluster. This is permanent."""
     old_copy: str = ""
-    """Why this directory is an older copy of the member's, in words: it may never take part."""
-    boots: Boots = Boots()
-    """The starts of this disk."""
+    """If not empty, why this directory was found to be a stale copy. This is permanent."""
+    boots: BootHistory = BootHistory()
+    """The starts of this data directory."""
     peers: tuple[LastSeen, ...] = ()
-    """What was last seen of other members' disks."""
+    """What this node last saw of the other members' data directories."""
 
 
 class _Stored(msgspec.Struct, frozen=True):
     format_version: int
     identity: msgspec.Raw
     sha256: str
-    """Hex, of the JSON of the identity without spaces."""
+    """Hex digest of the identity's compact JSON."""
 
 
 def new_identity(name: str) -> Identity:
-    """An identity for a new disk; ValueError for a name that may not be one."""
+    """Create the identity of a new data directory. Raises ValueError for an invalid name."""
     check_name(name)
     return Identity(name=name, uuid=uuid.uuid4().hex)
 
 
 def check_name(name: str) -> None:
-    """ValueError unless the name may stand in addresses, files and the log."""
+    """Raise ValueError unless the name is safe to use in addresses, file names and logs."""
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} is no node name: use 1 to 63 letters, digits, dots, dashes or underscores, "
-            "the first a letter or digit"
+            f"{name!r} is not a valid node name: use 1 to 63 letters, digits, dots, dashes or "
+            "underscores, starting with a letter or digit"
         )
 
 
 class DataDirectory:
-    """One node's directory, locked until `close` or the end of the process."""
+    """A node's data directory, locked until `close` is called or the process exits."""
 
     def __init__(self, path: Path, lock: int, files: Files) -> None:
         self.path = path
@@ -128,16 +120,17 @@ class DataDirectory:
 
     @classmethod
     def open(cls, path: Path, files: Files | None = None) -> DataDirectory:
-        """Creates the directory and its missing parts, and locks it.
+        """Create the directory and its subdirectories if necessary, and lock it.
 
-        DirectoryInUseError if another process, or another object of this one, has it;
-        DirectoryPermissionError.
+        Raises:
+            DirectoryInUseError: It is already locked, by this process or another.
+            DirectoryPermissionError: This user cannot read and write one of its files.
         """
         files = files or RealFiles()
         files.make_directory(path)
         lock = _take_lock(path)
         try:
-            # No others: a volume may have its lost+found here.
+            # Check only our own files: the root of a volume may also contain lost+found.
             own = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
             for file in chain(own, *(part.rglob("*") for part in own)):
                 if file.exists() and not os.access(file, os.R_OK | os.W_OK):
@@ -153,28 +146,29 @@ class DataDirectory:
 
     @property
     def journal(self) -> Path:
-        """The folder of the Raft journal."""
+        """The directory of the Raft journal."""
         return self.path / "journal"
 
     @property
     def state(self) -> Path:
-        """The folder of the state database."""
+        """The directory of the state database."""
         return self.path / "state"
 
     @property
     def incoming(self) -> Path:
-        """The folder of snapshots that this node receives."""
+        """The directory of snapshots being received."""
         return self.path / "incoming"
 
     @property
     def outgoing(self) -> Path:
-        """The folder of checkpoints that this node serves."""
+        """The directory of checkpoints being served to followers."""
         return self.path / "outgoing"
 
     def identify(self, name: str) -> Identity:
-        """The stored identity, made durably if the directory is new.
+        """Return the stored identity, first creating it durably if the directory is new.
 
-        IdentityError if the directory is of a node of another name; IdentityCorruptError.
+        Raises:
+            IdentityError: The directory belongs to a node with another name, or see `load`.
         """
         identity = self.load()
         if identity is None:
@@ -183,31 +177,36 @@ class DataDirectory:
         if identity.name != name:
             raise IdentityError(
                 f"data directory {self.path} belongs to node {identity.name!r}, not {name!r}; "
-                "start each node with the directory that was made for it"
+                "start each node with its own data directory"
             )
         return identity
 
     def load(self) -> Identity | None:
-        """The stored identity; None for a directory without any data; IdentityCorruptError."""
+        """Return the stored identity, or None if the directory contains no data.
+
+        Raises:
+            IdentityCorruptError: The file is corrupt, or missing although data exists.
+            IdentityError: The file has an unsupported format version.
+        """
         path = self.path / IDENTITY_FILE
         try:
-            return _decode(path, read_whole(self.files, path))
+            return _decode(path, read_file(self.files, path))
         except FileNotFoundError:
             pass
         if any(self.files.list_directory(self.path / part) for part in _DATA):
             raise IdentityCorruptError(
                 path,
-                "is missing, but there is data beside it: if a restore was broken off, give that "
-                "command again; else it is damaged",
+                "is missing, but the directory contains data. If a restore was interrupted, run it "
+                "again; otherwise the directory is corrupt",
             )
         return None
 
     def store(self, identity: Identity) -> None:
-        """Replaces the stored identity; it is durable when this returns."""
+        """Replace the stored identity durably."""
         write_durably(self.files, self.path / IDENTITY_FILE, _encode(identity))
 
     def close(self) -> None:
-        """Releases the lock. A second call does nothing."""
+        """Release the lock. Idempotent."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -241,17 +240,21 @@ def _encode(identity: Identity) -> bytes:
 def _decode(path: Path, data: bytes) -> Identity:
     try:
         version = msgspec.json.decode(data, type=dict)["format_version"]
-        if version not in _READABLE_VERSIONS:
+        if version == 1:
             raise IdentityError(
-                f"{path} has format version {version!r}, this release reads "
-                f"{' and '.join(map(str, _READABLE_VERSIONS))}; "
+                f"{path} has format version 1, which is no longer supported; nothing was changed. "
+                "To convert the data directory, run the node once with commit 868b382c"
+            )
+        if version != FORMAT_VERSION:
+            raise IdentityError(
+                f"{path} has format version {version!r}, but this release reads {FORMAT_VERSION}; "
                 "start the node with the release that wrote it"
             )
         stored = msgspec.json.decode(data, type=_Stored)
         identity = msgspec.json.decode(stored.identity, type=Identity)
     except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
         raise IdentityCorruptError(path, f"cannot be read ({error})") from error
-    # Of the text, not of the object: a release with more fields would write another text.
+    # Hash the stored text: re-encoding the object would add fields that its writer did not have.
     if _digest(msgspec.json.format(bytes(stored.identity), indent=-1)) != stored.sha256:
         raise IdentityCorruptError(path, "does not match its checksum")
     return identity

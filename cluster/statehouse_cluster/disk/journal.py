@@ -1,53 +1,45 @@
-"""Keeps the Raft log and this node's term and vote on its disk, and defines what is durable when.
+"""The journal: the durable Raft log, current term and vote.
 
-`append` keeps entries in memory; `flush` writes and syncs all of them at once. Term and vote,
-truncation and reset are durable when their call returns. It knows neither messages nor pysyncobj,
-nor what a payload means.
+`append` buffers entries in memory, and `flush` writes and syncs them as one batch. Changes to the
+term and vote, truncation and reset are durable when the call returns. Payloads are opaque.
 
-The log is a row of segment files (segment.py) of one generation. Its first entry is the base, which
-always exists. A reset begins a new generation, so that it happens in one rename. Directories are
-synced between steps whose order matters: whenever the machine stops, a log without gaps is left.
-record.py tells a torn end from damage, opening.py deals with it at the next start.
+The log is a sequence of segment files (segment.py) of one generation. Its first entry, the base,
+always exists. A reset starts a new generation, so it takes effect with a single rename. The
+directory is synced between steps whose order matters, so a crash never leaves a gap in the log.
+record.py distinguishes a torn tail from corruption, and opening.py handles both at the next start.
 
-After an error from the disk the journal cannot be used: nobody can say what was written, and a
-second fsync would only say that the kernel has forgotten. The process has to stop.
+After an I/O error the journal is unusable and the process must exit: it is unknown what was
+written, and a second fsync could succeed although the kernel has dropped the dirty pages.
 
-One thread only. While a long operation runs, that thread may read here, and change nothing.
+Not thread-safe. While `run_long` is in progress, the owning thread may read but must not write.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Final
 
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
-from statehouse_cluster.disk.files import at_once
-from statehouse_cluster.disk.opening import BASE_PAYLOAD, open_directory
+from statehouse_cluster.disk.files import Files, RunLong, run_inline
+from statehouse_cluster.disk.opening import BASE_PAYLOAD, Opened, open_directory
 from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
 from statehouse_cluster.disk.segment import Segment
 from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-    from typing import Final
-
-    from statehouse_cluster.disk.files import Files, RunLong
-    from statehouse_cluster.disk.opening import Opened
-
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 CACHE_BYTES: Final = 20 * 1024 * 1024
 
 
 class Journal:
-    """A log of entries with dense indexes and terms that never decrease, and the vote.
+    """A log with consecutive indexes and non-decreasing terms, plus the current term and vote.
 
-    A call that makes no sense raises ValueError, or IndexError for a missing entry, and changes
-    nothing. After an OSError or JournalCorruptError every call raises JournalFailedError;
-    properties keep their last values.
+    An invalid call raises ValueError, or IndexError for a missing entry, and changes nothing. After
+    an OSError or JournalCorruptError, every method raises JournalFailedError; properties keep their
+    last values.
     """
 
     def __init__(
@@ -59,7 +51,7 @@ class Journal:
         segment_bytes: int,
         cache_bytes: int,
     ) -> None:
-        """Use `open`."""
+        """Use `Journal.open` instead."""
         self._directory = directory
         self._files = files
         self._generation, self._segments, self._vote = opened
@@ -67,16 +59,16 @@ class Journal:
         self._cache = EntryCache(cache_bytes)
         self._pending: list[LogEntry] = []
         self.first_index = self._segments[0].base_index
-        """The index of the base, the first entry."""
+        """The index of the first entry, the base."""
         self.last_index = self._segments[-1].last_index
         """The index of the last entry, flushed or not."""
         self._last_term = self._term_on_disk(self.last_index)
         self._usable = True
         self._failure: BaseException | None = None
-        self.run_long: RunLong = at_once
-        """Runs what may take long."""
+        self.run_long: RunLong = run_inline
+        """Runs slow disk I/O."""
         self.flush_count = 0
-        """How often entries were written and synced."""
+        """The number of batches written and synced."""
 
     @classmethod
     def open(
@@ -88,18 +80,25 @@ class Journal:
         cache_bytes: int = CACHE_BYTES,
         report: Callable[[str], None],
     ) -> Journal:
-        """Opens the journal in `directory`, or makes it; everything in it is durable then.
+        """Open or create the journal. Its whole content is durable when this returns.
 
-        segment_bytes: a segment of this size takes no more entries. cache_bytes: memory for entries
-        that are on the disk. report: gets a line for each trace of a crash that was cleared away.
-        Raises OSError, or JournalCorruptError, and then nothing was changed.
+        Args:
+            directory: The journal's directory.
+            files: The file system.
+            segment_bytes: Start a new segment once the current one has reached this size.
+            cache_bytes: Size of the cache of flushed entries.
+            report: Receives a log line for each leftover of a crash that is cleaned up.
+
+        Raises:
+            JournalCorruptError: The journal is corrupt. Nothing was changed.
+            OSError: An I/O operation failed.
         """
         opened = open_directory(directory, files, report)
         return cls(directory, files, opened, segment_bytes=segment_bytes, cache_bytes=cache_bytes)
 
     @property
     def term(self) -> int:
-        """The current term; 0 before the first."""
+        """The current term; initially 0."""
         return self._vote.term
 
     @property
@@ -109,47 +108,47 @@ class Journal:
 
     @property
     def dirty(self) -> bool:
-        """Whether some entries are not on the disk yet."""
+        """Whether there are unflushed entries."""
         return bool(self._pending)
 
     @property
     def bytes_retained(self) -> int:
-        """The bytes of all segments on the disk."""
+        """The total size of the segment files."""
         return sum(segment.size_bytes for segment in self._segments)
 
     def free_bytes(self) -> int:
-        """Bytes that may still be written to its disk."""
+        """Return the free space on the journal's file system."""
         return self._files.free_bytes(self._directory)
 
     def term_at(self, index: int) -> int:
-        """The term of an entry; IndexError if the log does not hold it."""
-        self._check_holds(index)
+        """Return the term of an entry. Raises IndexError if it is not in the log."""
+        self._check_contains(index)
         flushed = self._flushed_index
         if index > flushed:
             return self._pending[index - flushed - 1].term
         return self._term_on_disk(index)
 
     def entry(self, index: int) -> LogEntry:
-        """An entry; IndexError if the log does not hold it."""
+        """Return an entry. Raises IndexError if it is not in the log."""
         cached = self._cache.get(index)
         if cached is not None and self._usable:
             return cached
-        self._check_holds(index)
+        self._check_contains(index)
         flushed = self._flushed_index
         return self._read(index) if index <= flushed else self._pending[index - flushed - 1]
 
     def view(self, start: int, stop: int) -> LogView:
-        """Entries start..stop-1, read on access; IndexError if the log does not hold them all."""
+        """Return a lazy view of entries [start, stop). Raises IndexError if any is missing."""
         self._check_usable()
         if start < stop and not (self.first_index <= start and stop <= self.last_index + 1):
             raise IndexError(
-                f"entries {start} to {stop - 1} are not all in the log: it holds "
+                f"entries {start} to {stop - 1} are not all in the log, which contains "
                 f"{self.first_index} to {self.last_index}"
             )
         return LogView(self.entry, range(start, stop))
 
     def append(self, payload: bytes, index: int, term: int) -> None:
-        """Appends an entry; it is in memory only until `flush`."""
+        """Append an entry. It is not durable until `flush`."""
         self._check_usable()
         if index != self.last_index + 1:
             raise ValueError(f"entry {index} cannot follow entry {self.last_index}")
@@ -159,14 +158,14 @@ class Journal:
             )
         if len(payload) > PAYLOAD_BYTES_MAX:
             raise ValueError(
-                f"entry {index} has {len(payload)} bytes; at most {PAYLOAD_BYTES_MAX} are stored"
+                f"entry {index} has {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}"
             )
         self._pending.append(LogEntry(payload, index, term))
         self.last_index = index
         self._last_term = term
 
     def flush(self) -> None:
-        """Returns when everything appended is on the disk."""
+        """Make all appended entries durable."""
         self._check_usable()
         if not self._pending:
             return
@@ -181,22 +180,22 @@ class Journal:
         self.flush_count += 1
 
     def begin_segment(self) -> None:
-        """Lets later entries go to a new segment, so that `cut_to` can drop all that are here."""
+        """Start a new segment, so that compaction can later drop all current entries."""
         self.flush()
         if len(self._segments[-1]):
             with self._disk():
                 self._begin_segment(self._segments[-1])
 
     def truncate_from(self, index: int) -> None:
-        """Removes entry `index` and all behind it, durably. The base cannot be removed.
+        """Durably remove entry `index` and all later entries. The base cannot be removed.
 
-        After a crash on the way some of these entries may still be there, without a gap.
+        A crash during the call may leave some of these entries, but never a gap.
         """
         self._check_usable()
         if not self.first_index < index <= self.last_index + 1:
             raise ValueError(
                 f"the log from {self.first_index} to {self.last_index} cannot be truncated from "
-                f"{index}: the first entry stays"
+                f"{index}: the first entry must remain"
             )
         flushed = self._flushed_index
         del self._pending[max(0, index - flushed - 1) :]
@@ -208,32 +207,33 @@ class Journal:
         self._cache.keep(range(self.first_index, index))
 
     def index_within(self, size_bytes: int) -> int:
-        """The first index of the last segments that fit into `size_bytes`, or of the last one."""
-        place = len(self._segments) - 1
-        size_bytes -= self._segments[place].size_bytes
-        while place > 0 and self._segments[place - 1].size_bytes <= size_bytes:
-            place -= 1
-            size_bytes -= self._segments[place].size_bytes
-        return self._segments[place].base_index
+        """Return the first index of the newest segments (one or more) that fit in `size_bytes`."""
+        oldest = len(self._segments) - 1
+        size_bytes -= self._segments[oldest].size_bytes
+        while oldest > 0 and self._segments[oldest - 1].size_bytes <= size_bytes:
+            oldest -= 1
+            size_bytes -= self._segments[oldest].size_bytes
+        return self._segments[oldest].base_index
 
-    def can_cut_to(self, index: int) -> bool:
-        """Whether `cut_to` would drop anything."""
+    def can_compact_to(self, index: int) -> bool:
+        """Return whether `compact_to` would drop a segment."""
         return len(self._segments) > 1 and self._has_base_within(self._segments[1], index)
 
-    def cut_to(self, index: int) -> None:
-        """Drops all segments below the one that holds `index`.
+    def compact_to(self, index: int) -> None:
+        """Compact the log: drop all segments before the one that contains `index`.
 
-        Their entries must be durable elsewhere. The oldest goes first, each durably: no gap can be.
+        Their entries must be durable elsewhere. Segments are removed durably, oldest first, so a
+        crash cannot leave a gap.
         """
         self._check_usable()
         if index > self.last_index:
             raise ValueError(
-                f"the log cannot be cut to {index}: its last entry is {self.last_index}"
+                f"the log cannot be compacted to {index}: its last entry is {self.last_index}"
             )
         first_index = self.first_index
         with self._disk():
-            while self.can_cut_to(index):
-                # Nobody may look for an entry there meanwhile.
+            while self.can_compact_to(index):
+                # Update the index first, because reads are allowed during `run_long`.
                 oldest = self._segments.pop(0)
                 self.first_index = self._segments[0].base_index
                 self.run_long(partial(self._remove, oldest))
@@ -241,14 +241,14 @@ class Journal:
             self._cache.keep(range(self.first_index, self.last_index + 1))
 
     def reset(self, index: int, term: int) -> None:
-        """Replaces the whole log by one base entry of this index and term, durably.
+        """Durably replace the whole log with a single base entry.
 
-        A crash on the way leaves the old log or the new one. It may bring back files of the old
-        one: the next start knows them by their generation.
+        A crash during the call leaves either the old log or the new one. Old segment files may
+        reappear after a crash; the next start recognizes them by their generation.
         """
         self._check_usable()
         if index < 0 or not 0 <= term <= TERM_MAX:
-            raise ValueError(f"there is no base entry {index} of term {term}")
+            raise ValueError(f"invalid base entry: index {index}, term {term}")
         base = LogEntry(BASE_PAYLOAD, index, term)
         with self._disk():
             self._segments[-1].close(self._files)
@@ -264,23 +264,23 @@ class Journal:
         self._last_term = term
 
     def set_term_and_vote(self, term: int, vote: str | None) -> None:
-        """Stores both durably. A term never decreases, and a vote is given once in a term."""
+        """Durably store the term and vote. Terms never decrease, and each allows only one vote."""
         self._check_usable()
         if not self._vote.term <= term <= TERM_MAX:
             raise ValueError(f"term {term} cannot follow term {self._vote.term}")
         if term == self._vote.term and self._vote.name not in (None, vote):
             raise ValueError(
-                f"the vote of term {term} was given to {self._vote.name}, {vote} cannot have it"
+                f"cannot vote for {vote} in term {term}: already voted for {self._vote.name}"
             )
-        wanted = Vote(term, vote)
-        if wanted == self._vote:
+        new_vote = Vote(term, vote)
+        if new_vote == self._vote:
             return
         with self._disk():
-            store_vote(self._files, self._directory, wanted)
-        self._vote = wanted
+            store_vote(self._files, self._directory, new_vote)
+        self._vote = new_vote
 
     def close(self) -> None:
-        """Closes its file; what was not flushed is lost. May be called again."""
+        """Close the journal, discarding unflushed entries. Idempotent."""
         self._usable = False
         self._segments[-1].close(self._files)
 
@@ -312,7 +312,7 @@ class Journal:
         return segment
 
     def _truncate_on_disk(self, index: int) -> None:
-        """Removes the newest segment first, each durably: no gap can be."""
+        """Remove segments durably, newest first, so that a crash cannot leave a gap."""
         if self._segments[-1].base_index >= index:
             self._segments[-1].close(self._files)
             while self._segments[-1].base_index >= index:
@@ -331,7 +331,7 @@ class Journal:
 
     @contextmanager
     def _disk(self) -> Iterator[None]:
-        """Surrounds every access to the disk: any error makes the journal unusable."""
+        """Wrap a disk access: any exception makes the journal unusable."""
         try:
             yield
         except BaseException as error:
@@ -343,11 +343,12 @@ class Journal:
         if not self._usable:
             raise JournalFailedError(self._directory, self._failure)
 
-    def _check_holds(self, index: int) -> None:
+    def _check_contains(self, index: int) -> None:
         self._check_usable()
         if not self.first_index <= index <= self.last_index:
             raise IndexError(
-                f"entry {index} is not in the log: it holds {self.first_index} to {self.last_index}"
+                f"entry {index} is not in the log, which contains {self.first_index} to "
+                f"{self.last_index}"
             )
 
 

@@ -1,9 +1,8 @@
-"""Reads and writes one file of the journal: a run of consecutive entries.
+"""A journal segment: one file of consecutive log entries.
 
-A segment's name holds its generation and the index of its first entry; its header repeats both
-under a checksum. A new segment is written to another file and renamed once that is on the disk, so
-no crash leaves a bad header under its name. It does not know its neighbours: journal.py and
-opening.py do.
+The file name contains the generation and the index of the first entry, and the checksummed header
+repeats both. A new segment is written to a temporary file and renamed once it is durable, so a
+crash never leaves a segment with an invalid header. Checks across segments are in opening.py.
 """
 
 from __future__ import annotations
@@ -11,34 +10,28 @@ from __future__ import annotations
 import re
 import struct
 from array import array
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Final
 from zlib import crc32
 
 from statehouse_cluster.disk.entries import LogEntry
-from statehouse_cluster.disk.files import at_once, read_whole, write_durably
+from statehouse_cluster.disk.files import Files, RunLong, read_file, run_inline, write_durably
 from statehouse_cluster.disk.record import (
     Fault,
     JournalCorruptError,
+    Record,
     encode_record,
     later_batch,
     read_record,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-    from typing import Final
-
-    from statehouse_cluster.disk.files import Files, RunLong
-    from statehouse_cluster.disk.record import Record
-
-
 READ_AHEAD_BYTES: Final = 128 * 1024
-"""Read at once from a segment: a reader of an old entry soon needs the next one."""
+"""Read-ahead size: old entries are usually read sequentially."""
 
 LONG_BYTES: Final = 128 * 1024
-"""Writing more than this takes longer than handing it to another thread."""
+"""Writes of at least this size are worth the cost of offloading them to another thread."""
 
 _MAGIC = b"SHlog\r\n\x1a"
 _FORMAT_VERSION = 1
@@ -49,18 +42,18 @@ _NAME = re.compile(r"(\d{10})-(\d{20})\.log", re.ASCII)
 
 
 def segment_name(generation: int, base_index: int) -> str:
-    """The file name of a segment; names sort in the order of the log."""
+    """Return the file name of a segment. Names sort in log order."""
     return f"{generation:010d}-{base_index:020d}.log"
 
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
-    """Generation and index of the first entry; None if the name is no segment's."""
+    """Return the generation and first index, or None if this is not a segment's name."""
     match = _NAME.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
 
 class Segment:
-    """One segment file. Only the journal's last one is open and written to."""
+    """One segment file. Only the journal's last segment is open for writing."""
 
     __slots__ = (
         "_handle",
@@ -89,14 +82,14 @@ class Segment:
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry; base_index - 1 if there is none."""
+        """The index of the last entry, or `base_index - 1` if the segment is empty."""
         return self.base_index + len(self._offsets) - 1
 
     def term_at(self, index: int) -> int:
         return self._terms[index - self.base_index]
 
     def open(self, files: Files) -> None:
-        """Opens it for writing."""
+        """Open the file for writing."""
         self._handle = files.open(self.path)
 
     def close(self, files: Files) -> None:
@@ -105,85 +98,88 @@ class Segment:
             files.close(handle)
 
     def write_batch(
-        self, files: Files, entries: Sequence[LogEntry], run_long: RunLong = at_once
+        self, files: Files, entries: Sequence[LogEntry], run_long: RunLong = run_inline
     ) -> None:
-        """Appends entries; they are on the disk when it returns."""
+        """Append entries durably."""
         handle = self._writable()
         data, offsets = self._encode(entries)
-        run = run_long if len(data) >= LONG_BYTES else at_once
+        run = run_long if len(data) >= LONG_BYTES else run_inline
         run(partial(_append, files, handle, self.size_bytes, data))
-        self._take(entries, offsets, len(data))
+        self._index_batch(entries, offsets, len(data))
 
     def create(
-        self, files: Files, entries: Sequence[LogEntry], run_long: RunLong = at_once
+        self, files: Files, entries: Sequence[LogEntry], run_long: RunLong = run_inline
     ) -> None:
-        """Creates the file with these entries and opens it; it is on the disk when this returns."""
+        """Durably create the file with these entries, and open it for writing."""
         data, offsets = self._encode(entries)
         run_long(partial(write_durably, files, self.path, self._header + data))
-        self._take(entries, offsets, len(data))
+        self._index_batch(entries, offsets, len(data))
         self.open(files)
 
     def truncate_from(self, files: Files, index: int) -> None:
-        """Removes entry `index` and all behind it; durable when it returns."""
+        """Durably remove entry `index` and all later entries."""
         handle = self._writable()
-        place = index - self.base_index
-        size_bytes = self._offsets[place]
+        slot = index - self.base_index
+        size_bytes = self._offsets[slot]
         files.truncate(handle, size_bytes)
         files.sync(handle)
-        del self._offsets[place:]
-        del self._terms[place:]
+        del self._offsets[slot:]
+        del self._terms[slot:]
         self.size_bytes = size_bytes
 
     def rewrite(self, files: Files, content: bytes) -> None:
-        """Replaces the file by what `load` read, without a torn end, and opens it; durable.
+        """Durably rewrite the file with the content from `load`, minus any torn tail, and open it.
 
-        Needed at every start: what was read may be in memory only. A sync is not enough. After one
-        that failed, Linux takes the pages for written and skips them.
+        This is necessary at every start, because the content may exist only in the page cache. A
+        sync is not enough: after a failed one, Linux marks the pages clean and skips them.
         """
         write_durably(files, self.path, content[: self.size_bytes])
         self.open(files)
 
     def read(self, files: Files, index: int) -> list[LogEntry]:
-        """The entry, and those behind it that the same read brought.
+        """Return the entry and any following ones within the read-ahead.
 
-        Raises JournalCorruptError if the disk no longer holds what was written.
+        Raises:
+            JournalCorruptError: The file no longer contains what was written.
         """
-        place = index - self.base_index
-        start = self._offsets[place]
-        stop = max(self._stop_of(place), min(start + READ_AHEAD_BYTES, self.size_bytes))
+        slot = index - self.base_index
+        start = self._offsets[slot]
+        stop = max(self._stop_of(slot), min(start + READ_AHEAD_BYTES, self.size_bytes))
         data = self._read_range(files, start, stop - start)
         entries: list[LogEntry] = []
-        while place < len(self._offsets) and self._stop_of(place) <= stop:
-            at = self._offsets[place] - start
-            record = read_record(data, at, offset=start, seed=self._seed)
-            expected = (self.base_index + place, self._terms[place])
+        while slot < len(self._offsets) and self._stop_of(slot) <= stop:
+            relative = self._offsets[slot] - start
+            record = read_record(data, relative, offset=start, seed=self._seed)
+            expected = (self.base_index + slot, self._terms[slot])
             if isinstance(record, Fault) or (record.index, record.term) != expected:
                 raise JournalCorruptError(
-                    self.path, start + at, f"entry {expected[0]} was read before and is gone now"
+                    self.path,
+                    start + relative,
+                    f"entry {expected[0]} was valid earlier but is not now",
                 )
             entries.append(_entry(data, record))
-            place += 1
+            slot += 1
         return entries
 
     def load(self, files: Files, *, last: bool) -> tuple[bytes, str]:
-        """Reads the file. Returns its content, and in words what is torn at its end; "" if nothing.
+        """Load the file. Return its content and a description of its torn tail ("" if none).
 
-        Only the last segment may be torn. Anything else that is not as written is damage.
+        Only the last segment may have a torn tail. Any other invalid content is corruption.
         """
-        data = read_whole(files, self.path)
+        data = read_file(files, self.path)
         self._check_header(data)
         offset = _HEADER_BYTES
         batch, term = -1, 0
         while offset < len(data):
             record = read_record(data, offset, offset=0, seed=self._seed)
             if isinstance(record, Fault):
-                return data, self._torn(data, offset, record, last=last)
+                return data, self._check_torn_tail(data, offset, record, last=last)
             if record.index != self.last_index + 1 or record.batch not in (batch, record.index):
                 raise JournalCorruptError(
                     self.path,
                     offset,
-                    f"entry {record.index} stands behind {self.last_index} in a batch of "
-                    f"{record.batch}",
+                    f"entry {record.index} follows entry {self.last_index} in the batch starting "
+                    f"at {record.batch}",
                 )
             if record.term < term:
                 raise JournalCorruptError(
@@ -195,61 +191,63 @@ class Segment:
             self.size_bytes = offset = record.stop
         return data, ""
 
-    def _torn(self, data: bytes, offset: int, fault: Fault, *, last: bool) -> str:
+    def _check_torn_tail(self, data: bytes, offset: int, fault: Fault, *, last: bool) -> str:
         index = self.last_index + 1
-        what = f"the record of entry {index} {fault.value}"
-        if fault is Fault.DAMAGED:
-            raise JournalCorruptError(self.path, offset, what)
+        reason = f"the record of entry {index} {fault.value}"
+        if fault is Fault.CORRUPT:
+            raise JournalCorruptError(self.path, offset, reason)
         if not last:
-            raise JournalCorruptError(self.path, offset, f"{what}, and another segment follows")
+            raise JournalCorruptError(self.path, offset, f"{reason}, and another segment follows")
         later = later_batch(data, offset + 1, offset=0, seed=self._seed, index=index)
         if later is not None:
             raise JournalCorruptError(
                 self.path,
                 offset,
-                f"{what}, but entry {later.index}, written only after it was durable, follows",
+                f"{reason}, but is followed by entry {later.index} of a later batch",
             )
-        return f"{self.path}, byte {offset}: {what}; {len(data) - offset} bytes were never synced"
+        return f"{self.path}, byte {offset}: {reason}; {len(data) - offset} bytes were never synced"
 
     def _check_header(self, data: bytes) -> None:
         if len(data) < _HEADER_BYTES:
             raise JournalCorruptError(self.path, 0, f"the file is too short, {len(data)} bytes")
         magic, version, _, _ = _HEADER.unpack_from(data)
         if magic != _MAGIC:
-            raise JournalCorruptError(self.path, 0, "the file does not begin as a segment does")
+            raise JournalCorruptError(self.path, 0, "invalid segment header")
         if version != _FORMAT_VERSION:
             raise JournalCorruptError(
                 self.path,
                 len(_MAGIC),
-                f"format version {version} is not known, only {_FORMAT_VERSION} is; the release "
-                "that wrote it can read it",
+                f"unsupported format version {version} (expected {_FORMAT_VERSION}); use the "
+                "release that wrote it",
             )
         if data[:_HEADER_BYTES] != self._header:
             raise JournalCorruptError(
-                self.path, 0, "the header does not match checksum and file name"
+                self.path, 0, "the header does not match its checksum or file name"
             )
 
     def _encode(self, entries: Sequence[LogEntry]) -> tuple[bytes, list[int]]:
-        """The bytes of a batch to append, and the offset of each record."""
-        place = self.size_bytes
+        """Encode a batch for appending. Return its bytes and the file offset of each record."""
+        offset = self.size_bytes
         records: list[bytes] = []
         offsets: list[int] = []
         for payload, index, term in entries:
             record = encode_record(
-                payload, index, term, batch=entries[0].index, offset=place, seed=self._seed
+                payload, index, term, batch=entries[0].index, offset=offset, seed=self._seed
             )
             records.append(record)
-            offsets.append(place)
-            place += len(record)
+            offsets.append(offset)
+            offset += len(record)
         return b"".join(records), offsets
 
-    def _take(self, entries: Sequence[LogEntry], offsets: list[int], size_bytes: int) -> None:
+    def _index_batch(
+        self, entries: Sequence[LogEntry], offsets: list[int], size_bytes: int
+    ) -> None:
         self._offsets.extend(offsets)
         self._terms.extend(entry.term for entry in entries)
         self.size_bytes += size_bytes
 
-    def _stop_of(self, place: int) -> int:
-        return self._offsets[place + 1] if place + 1 < len(self._offsets) else self.size_bytes
+    def _stop_of(self, slot: int) -> int:
+        return self._offsets[slot + 1] if slot + 1 < len(self._offsets) else self.size_bytes
 
     def _read_range(self, files: Files, offset: int, size_bytes: int) -> bytes:
         if self._handle is not None:
@@ -262,7 +260,7 @@ class Segment:
 
     def _writable(self) -> int:
         if self._handle is None:
-            raise RuntimeError(f"{self.path} is not the segment that is written to")
+            raise RuntimeError(f"{self.path} is not open for writing")
         return self._handle
 
 

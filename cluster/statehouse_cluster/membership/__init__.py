@@ -1,1 +1,1 @@
-"""How nodes found a cluster, and join one."""
+"""Cluster membership: bootstrap, adding learners, and deciding which peers may connect."""

@@ -1,54 +1,64 @@
-"""Admits peers, and routes what they send to Raft and to the snapshots.
+"""Decides which peers may connect, and routes their traffic to Raft and the snapshot transfer.
 
-Members and nodes that the leader is adding are admitted once their disk is recognised, nobody else.
-A follower that lags behind may not know a member that was added lately: it asks the members it
-knows. A joiner knows nobody and takes the first cluster that calls; once it is a member itself, its
-callers must say hello again. Runs on the raft thread. It must not know sockets or time.
+Only members and learners are admitted, after rollback detection has verified their data directory.
+A lagging follower may not know a recently added member, so it asks the members that it does know.
+A joining node knows no members and accepts the first cluster that contacts it; once it is a member,
+those peers must repeat the handshake. Runs on the Raft thread and performs no I/O itself.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from typing import Final, NoReturn
 
 import msgspec
 
 from statehouse_cluster.disk.identity import IdentityError
-from statehouse_cluster.disk.incarnation import Boots
+from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.membership.rollback_detection import RollbackDetector, reminded
-from statehouse_cluster.network.handshake import accepted, judge, outdated, refused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Final, NoReturn
-
-    from statehouse_cluster.disk.incarnation import LastSeen
-    from statehouse_cluster.membership.rollback_detection import Inquire
-    from statehouse_cluster.network.handshake import Hello, HelloReply, State
-    from statehouse_cluster.network.tls import Stream
-    from statehouse_cluster.raft.node import RaftNode
-    from statehouse_cluster.snapshots.transfer import SnapshotTransfer
-
+from statehouse_cluster.membership.rollback_detection import (
+    RollbackDetector,
+    SendProbe,
+    check_own_rollback,
+)
+from statehouse_cluster.network.handshake import (
+    Hello,
+    HelloReply,
+    State,
+    accepted,
+    check_hello,
+    outdated,
+    rejected,
+)
+from statehouse_cluster.network.tls import Stream
+from statehouse_cluster.raft.node import RaftNode
+from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 ASK_MEMBERS_S: Final = 1.0
-"""The members are asked about unknown nodes this often, at most."""
+"""Minimum interval between queries to the other members about unknown nodes."""
 
 
 class OutdatedNodeError(IdentityError):
-    """The cluster has a later feature level than this program knows; the text says what to do."""
+    """The cluster's feature level is higher than this release supports."""
 
 
 class StaleDataDirectoryError(IdentityError):
-    """Another member remembers more of this node's disk than the disk itself; the text says what
-    is safe to do."""
+    """A member has proved that this node's data directory was rolled back to an older copy."""
 
 
 class Admission:
-    """The links' callbacks.
+    """Implements `LinkCallbacks` for a running node.
 
-    `adopt` is called when a node that waits to be added answers to a cluster, with "" when to none
-    any more. `hang_up` ends a peer's connection, which makes it say hello again. `update` stores
-    changes of the identity. `seen` is what it remembers of other disks.
+    Args:
+        me: This node's hello.
+        adopt: Called with the cluster ID when a joining node accepts a cluster, and with "" when
+            that cluster has disconnected.
+        report: Receives log lines.
+        disconnect: Closes a peer's connection, which makes the peer repeat the handshake.
+        update: Persists changes to the identity.
+        send_probe: Probes another node.
+        clock: Monotonic time in seconds.
+        seen: What this node last saw of its peers' data directories.
     """
 
     def __init__(
@@ -57,9 +67,9 @@ class Admission:
         adopt: Callable[[str], None],
         report: Callable[[str], None],
         *,
-        hang_up: Callable[[str], None],
+        disconnect: Callable[[str], None],
         update: Callable[..., None],
-        inquire: Inquire,
+        send_probe: SendProbe,
         clock: Callable[[], float],
         seen: Iterable[LastSeen] = (),
     ) -> None:
@@ -69,89 +79,91 @@ class Admission:
         self._adopt = adopt
         self._update = update
         self._report = report
-        self._hang_up = hang_up
-        self._inquire = inquire
+        self._disconnect = disconnect
+        self._send_probe = send_probe
         self._clock = clock
-        self._recognition = RollbackDetector(seen, inquire, lambda disks: update(peers=disks))
-        self._vouched: dict[str, Member] = {}
-        """By name: members that others know, and this log does not yet."""
-        self._unrecognised: set[str] = set()
-        """Callers that were taken while this node waited to be added."""
+        self._rollback_detector = RollbackDetector(
+            seen, send_probe, lambda disks: update(peers=disks)
+        )
+        self._confirmed: dict[str, Member] = {}
+        """Members that peers have confirmed but that are not in this node's log yet, by name."""
+        self._unverified: set[str] = set()
+        """Peers that were admitted without verification while this node was joining."""
         self._ask_members_at = float("-inf")
 
     def address_of(self, name: str) -> str:
-        """Where a peer listens for its peers; KeyError if there is no peer of that name."""
+        """Return a peer's address. Raises KeyError for an unknown name."""
         return self._engine().peer(name).peer_address
 
     def note_progress(self) -> None:
-        """Remembers how far the logs of the others reached, for when one comes back."""
+        """Persist each peer's replication progress, for rollback detection when it restarts."""
         engine = self._engine()
-        self._recognition.note_progress(
+        self._rollback_detector.note_progress(
             {
                 member.uuid: engine.reported_position(member.name)
                 for member in engine.configuration().members
             }
         )
 
-    # -- The links' questions and events
+    # -- Link callbacks
 
     def admit(self, hello: Hello) -> HelloReply:
         engine = self._engine()
-        if hello.seen is not None and (why := reminded(self.me, hello.seen)):
-            self._end_as_old_copy(why)
-        me = self._myself(hello)
+        if hello.seen is not None and (reason := check_own_rollback(self.me, hello.seen)):
+            self._stop_as_stale(reason)
+        me = self._own_reply(hello)
         if hello.uuid in engine.applied_configuration().removed and hello.purpose != "probe":
             text = f"{hello.name} was removed from the cluster {me.cluster_id}"
-            return refused(me, "removed", text, refused_uuid=hello.uuid)
+            return rejected(me, "removed", text, rejected_uuid=hello.uuid)
         known = self._known_members()
-        reply = judge(hello, me, known)
+        reply = check_hello(hello, me, known)
         if reply.code in ("unknown-member", "wrong-uuid"):
             self._ask_members(hello)
         if not reply.ok or hello.purpose == "probe":
             return reply
         member = next((member for member in known if member.uuid == hello.uuid), None)
         if member is None:
-            return self._admit_caller(hello, reply)
-        code, text = self._recognition.check(
+            return self._admit_while_joining(hello, reply)
+        code, text = self._rollback_detector.check(
             hello, member, self.me, engine.reported_position(member.name)
         )
         if code:
-            return refused(reply, code, text, refused_uuid=hello.uuid)
+            return rejected(reply, code, text, rejected_uuid=hello.uuid)
         if hello.level < engine.configuration().level:
-            return self._refuse_outdated(hello, reply)
+            return self._reject_outdated(hello, reply)
         if hello.purpose == "raft":
             engine.accept_peer(member)
             engine.set_peer_level(hello.name, hello.level)
-            self._unrecognised.discard(hello.name)
+            self._unverified.discard(hello.name)
         return reply
 
-    def _refuse_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
+    def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
         required = self._engine().configuration().level
-        # While the level is not committed, another leader may take it back.
+        # An uncommitted level can still be reverted by another leader.
         is_final = hello.level < self._engine().applied_configuration().level
         text = outdated(hello.name, hello.level, required)
-        return refused(reply, "outdated", text, refused_uuid=hello.uuid if is_final else "")
+        return rejected(reply, "outdated", text, rejected_uuid=hello.uuid if is_final else "")
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
         engine = self._engine()
-        if name in self._unrecognised and engine.is_member():
-            self._unrecognised.discard(name)
-            self._hang_up(name)
+        if name in self._unverified and engine.is_member():
+            self._unverified.discard(name)
+            self._disconnect(name)
         else:
             engine.received(name, message)
 
     def on_peer_closed(self, name: str) -> None:
         engine = self._engine()
-        # It may come back with less, when another node leads that knows nothing of it.
+        # The peer may return with a shorter log, under a leader that never saw its progress.
         self.note_progress()
         engine.peer_closed(name)
-        self._unrecognised.discard(name)
+        self._unverified.discard(name)
         if (
             self.me.cluster_id
             and not engine.applied_configuration().members
             and not engine.guests()
         ):
-            self._belong_to("")
+            self._set_cluster_id("")
 
     def on_snapshot_request(self, connection: Stream, hello: Hello) -> None:
         if self.snapshots is None:
@@ -167,93 +179,96 @@ class Admission:
         self._report(f"lost the connection to {name}")
         self._engine().link_down(name)
 
-    def on_refused(self, name: str, reply: HelloReply) -> None:
-        """Raises StaleDataDirectoryError or OutdatedNodeError if a member proves either."""
+    def on_rejected(self, name: str, reply: HelloReply) -> None:
+        """Raise StaleDataDirectoryError or OutdatedNodeError if a member proves either.
+
+        Both exceptions stop the node.
+        """
         if self._is_proof(name, reply):
             if reply.code == "removed":
                 self._engine().mark_removed()
             elif reply.code == "old-copy":
-                self._end_as_old_copy(reply.text)
+                self._stop_as_stale(reply.text)
             elif reply.code == "outdated":
                 raise OutdatedNodeError(reply.text)
         member = self._engine().configuration().get(name)
         if reply.code == "unknown-member" and member is not None and member.uuid == reply.uuid:
-            self._recognition.remind(member, self.me)
+            self._rollback_detector.report_last_seen(member, self.me)
 
-    def _end_as_old_copy(self, why: str) -> NoReturn:
-        self._update(old_copy=why)
-        raise StaleDataDirectoryError(why)
+    def _stop_as_stale(self, reason: str) -> NoReturn:
+        self._update(old_copy=reason)
+        raise StaleDataDirectoryError(reason)
 
     def _is_proof(self, name: str, reply: HelloReply) -> bool:
-        """Whether a member in good standing refuses this very disk."""
+        """Return whether a current member has rejected this node's own UUID."""
         member = self._engine().configuration().get(name)
         return (
-            reply.refused_uuid == self.me.uuid
+            reply.rejected_uuid == self.me.uuid
             and reply.state == "member"
             and reply.cluster_id == self.me.cluster_id
             and member is not None
             and member.uuid == reply.uuid
         )
 
-    # -- Who is who
+    # -- Identifying peers
 
     def _known_members(self) -> list[Member]:
         engine = self._engine()
         known = [*engine.configuration().members, *engine.learners().values()]
         uuids = {member.uuid for member in known}
-        # Including whom an uncommitted entry removes: such a member may lead, and undo that entry.
-        return [*known, *(m for m in self._vouched.values() if m.uuid not in uuids)]
+        # Includes members removed by an uncommitted entry: one may become leader and revert it.
+        return [*known, *(m for m in self._confirmed.values() if m.uuid not in uuids)]
 
-    def _admit_caller(self, hello: Hello, reply: HelloReply) -> HelloReply:
-        """A node that waits to be added knows nobody: any member of a cluster may call it."""
+    def _admit_while_joining(self, hello: Hello, reply: HelloReply) -> HelloReply:
+        """Admit an unknown peer on a joining node, which any member of a cluster may contact."""
         if hello.purpose != "raft":
-            return refused(reply, "not-ready", f"{self.me.name!r} has no snapshot to give")
+            return rejected(reply, "not-ready", f"{self.me.name!r} has no snapshot to send")
         if not self.me.cluster_id:
-            self._belong_to(hello.cluster_id)
-        self._unrecognised.add(hello.name)
-        caller = Member(hello.name, hello.uuid, hello.peer_address, hello.client_address)
-        self._engine().accept_peer(caller)
+            self._set_cluster_id(hello.cluster_id)
+        self._unverified.add(hello.name)
+        peer = Member(hello.name, hello.uuid, hello.peer_address, hello.client_address)
+        self._engine().accept_peer(peer)
         return reply
 
-    def _belong_to(self, cluster_id: str) -> None:
+    def _set_cluster_id(self, cluster_id: str) -> None:
         self.me = msgspec.structs.replace(self.me, cluster_id=cluster_id)
         self._adopt(cluster_id)
 
     def _ask_members(self, hello: Hello) -> None:
-        """Asks the other members whether they know who said hello.
+        """Ask the other members whether they know the sender of `hello`.
 
-        If all are silent and nobody leads, its own word counts: with this node, the members that
-        were added lately may be the majority.
+        If none responds and there is no leader, ask the sender itself: together with this node, the
+        recently added members may form the only available quorum.
         """
         if self._clock() < self._ask_members_at:
             return
         self._ask_members_at = self._clock() + ASK_MEMBERS_S
         members = self._engine().configuration().members
-        asked = {m.name: m.peer_address for m in members if m.name != self.me.name}
-        silent = 0
+        addresses = {m.name: m.peer_address for m in members if m.name != self.me.name}
+        failures = 0
 
-        def learn(reply: HelloReply | str) -> None:
-            nonlocal silent
+        def on_reply(reply: HelloReply | str) -> None:
+            nonlocal failures
             if isinstance(reply, str):
-                silent += 1
-                if silent == len(asked) and not self._engine().has_live_leader():
+                failures += 1
+                if failures == len(addresses) and not self._engine().has_live_leader():
                     ask(hello.name, hello.peer_address)
             elif reply.ok and reply.state == "member" and reply.cluster_id == self.me.cluster_id:
-                found = [member for member in reply.members if member.uuid == hello.uuid]
-                self._vouched.update({member.name: member for member in found})
+                matches = [member for member in reply.members if member.uuid == hello.uuid]
+                self._confirmed.update({member.name: member for member in matches})
 
         def ask(name: str, address: str) -> None:
-            question = msgspec.structs.replace(
-                self.me, purpose="probe", target_name=name, boots=Boots()
+            request = msgspec.structs.replace(
+                self.me, purpose="probe", target_name=name, boots=BootHistory()
             )
-            self._inquire(address, question, learn)
+            self._send_probe(address, request, on_reply)
 
-        for name, address in asked.items():
+        for name, address in addresses.items():
             ask(name, address)
 
-    # -- What it says of this node
+    # -- This node's reply
 
-    def _myself(self, hello: Hello) -> HelloReply:
+    def _own_reply(self, hello: Hello) -> HelloReply:
         engine = self._engine()
         state: State = "joining"
         if engine.removed:
@@ -266,5 +281,5 @@ class Admission:
 
     def _engine(self) -> RaftNode:
         if self.engine is None:
-            raise RuntimeError("the links were served before the engine was made")
+            raise RuntimeError("a peer connected before the Raft engine was created")
         return self.engine

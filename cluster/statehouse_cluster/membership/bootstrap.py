@@ -1,57 +1,51 @@
-"""Forms a new cluster: probes all listed nodes, and answers their probes meanwhile.
+"""Bootstraps a new cluster: probes all initial members while answering their probes.
 
-founding.py holds the rule and its proof. This module keeps the order: the identity is durable
-before the listener is served, a binding before any reply contains it, the membership before `form`
-returns. One thread decides; others probe, so nodes that probe each other never wait for each other.
-It must not know Raft.
+The protocol and its safety argument are in bootstrap_rules.py. This module enforces durability: the
+identity is persisted before the listener is served, a binding before any reply contains it, and the
+membership before `bootstrap_cluster` returns. One thread makes the decisions and separate threads
+send the probes, so nodes that probe each other cannot deadlock.
 """
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Mapping
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Final
 
 import msgspec
 
-from statehouse_cluster.interfaces import Member
+from statehouse_cluster.disk.identity import DataDirectory, Identity
+from statehouse_cluster.interfaces import Certificates, Member
 from statehouse_cluster.membership.bootstrap_rules import (
     Bind,
     BootstrapError,
-    Found,
+    Commit,
     Wait,
     cluster_id_of,
     decide,
 )
-from statehouse_cluster.network.handshake import Hello, HelloReply, accepted, judge
+from statehouse_cluster.network.handshake import Hello, HelloReply, accepted, check_hello
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller, Wakeup
 from statehouse_cluster.network.probe import ProbeError, probe
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Mapping
-    from typing import Final
-
-    from statehouse_cluster.disk.identity import DataDirectory, Identity
-    from statehouse_cluster.interfaces import Certificates
-    from statehouse_cluster.network.tls import Stream
-
+from statehouse_cluster.network.tls import Stream
 
 PROBE_TIMEOUT_S: Final = 1.0
 PROBE_INTERVAL_S: Final = 0.2
 REPORT_INTERVAL_S: Final = 5.0
-REFUSAL_LINGER_S: Final = 1.0
+ERROR_LINGER_S: Final = 1.0
 _POLL_S: Final = 0.05
 
 
 class BootstrapStoppedError(Exception):
-    """The node was stopped, or its time ran out, before the cluster was formed."""
+    """The node was stopped, or timed out, before bootstrap completed."""
 
 
-def form(
+def bootstrap_cluster(
     directory: DataDirectory,
     identity: Identity,
     listed: Mapping[str, str],
@@ -63,13 +57,26 @@ def form(
     certificates: Certificates | None = None,
     timeout_s: float | None = None,
 ) -> Identity:
-    """Makes this node a member of the cluster of the listed nodes; blocks until it is one.
+    """Bootstrap a cluster with the listed nodes, blocking until this node is a member.
 
-    `identity` is that of `DataDirectory.identify`; with a cluster id it is returned unchanged.
-    `listed` has the peer address of each node by name, this one included. `listener` comes from
-    `open_listener` and stays open; None for a single node. The `bound_members` of the result are
-    the first configuration, the same on every node. Raises BootstrapError, BootstrapStoppedError,
-    or OSError of the disk.
+    Args:
+        directory: This node's data directory.
+        identity: From `DataDirectory.identify`. Returned unchanged if it has a cluster ID.
+        listed: Peer addresses of the initial members by name, including this node.
+        listener: From `open_listener`; it stays open. May be None for a single node.
+        client_address: This node's address for clients.
+        stop: Aborts the bootstrap when set.
+        report: Receives log lines.
+        certificates: Credentials for mutual TLS, if enabled.
+        timeout_s: Abort after this many seconds; None waits indefinitely.
+
+    Returns:
+        The new identity. Its `bound_members` are the initial configuration, equal on all nodes.
+
+    Raises:
+        BootstrapError: The nodes cannot form a cluster.
+        BootstrapStoppedError: `stop` was set or the timeout expired.
+        OSError: The identity could not be stored.
     """
     if identity.cluster_id:
         return identity
@@ -78,45 +85,56 @@ def form(
             f"{identity.name} is not in its own list of peers, {', '.join(sorted(listed))}; add it"
         )
     me = Member(identity.name, identity.uuid, listed[identity.name], client_address)
-    founder = _Founder(directory, identity, me, listed)
+    node = _BootstrapNode(directory, identity, me, listed)
     if len(listed) == 1:
-        founder.settle()
+        node.advance()
         if listener is not None:
             report(
-                f"{identity.name} has founded cluster {founder.identity.cluster_id} alone; if it "
-                "was to join another, stop it and start it with --join and an empty data directory"
+                f"{identity.name} bootstrapped single-node cluster {node.identity.cluster_id}; "
+                "to join an existing cluster instead, stop it and start it with --join and an "
+                "empty data directory"
             )
-        return founder.identity
+        return node.identity
     if listener is None:
-        raise ValueError("nodes that form a cluster together need a listener")
-    ask_peers(founder, listener, stop, report, certificates, timeout_s)
-    report(f"{identity.name} is a founding member of cluster {founder.identity.cluster_id}")
-    return founder.identity
+        raise ValueError("bootstrapping a multi-node cluster requires a listener")
+    _exchange_probes(node, listener, stop, report, certificates, timeout_s)
+    report(f"{identity.name} is an initial member of cluster {node.identity.cluster_id}")
+    return node.identity
 
 
-class ProbedNode:
-    """A node that asks its peers by probes, and answers theirs; it takes no other connection.
+class _BootstrapNode:
+    """A node's bootstrap state. Implements `LinkCallbacks`, accepting only probes."""
 
-    `replies` holds the last answer of each peer that answers. One thread only.
-    """
+    def __init__(
+        self, directory: DataDirectory, identity: Identity, me: Member, listed: Mapping[str, str]
+    ) -> None:
+        self._directory = directory
+        self._me = me
+        self.listed = listed
+        self.identity = identity
+        self.replies: dict[str, HelloReply] = {}
+        """The latest reply of each reachable peer."""
+        self.hello = Hello("probe", me.name, me.uuid, "", me.peer_address, me.client_address)
 
-    hello: Hello
-    listed: Mapping[str, str]
-    """Name to peer address of every node it asks; its own may be among them."""
-    activity: str
-    """What it does, for the log."""
-    replies: dict[str, HelloReply]
-
-    def settle(self) -> str:
-        """Decides what the replies allow; returns what it still waits for, "" when it is done."""
-        raise NotImplementedError
-
-    def reply(self) -> HelloReply:
-        """Its answer to a probe."""
-        raise NotImplementedError
+    def advance(self) -> str:
+        """Take every possible step durably. Return what is still awaited, or "" when done."""
+        while not self.identity.cluster_id:
+            decision = decide(self._me, self.identity.bound_members, self.listed, self.replies)
+            match decision:
+                case Wait(reason):
+                    return reason
+                case Bind(members):
+                    self._store(msgspec.structs.replace(self.identity, bound_members=members))
+                case Commit(cluster_id):
+                    self._store(msgspec.structs.replace(self.identity, cluster_id=cluster_id))
+        return ""
 
     def admit(self, hello: Hello) -> HelloReply:
-        return judge(hello, self.reply())
+        bound = self.identity.bound_members
+        me = msgspec.structs.replace(self.hello, cluster_id=cluster_id_of(bound))
+        listed = tuple(Member(name, "", address, "") for name, address in self.listed.items())
+        reply = accepted(me, "member" if self.identity.cluster_id else "forming", bound or listed)
+        return check_hello(hello, reply)
 
     def on_message(self, name: str, message: dict[str, object]) -> None: ...
 
@@ -129,41 +147,7 @@ class ProbedNode:
 
     def on_disconnected(self, name: str) -> None: ...
 
-    def on_refused(self, name: str, reply: HelloReply) -> None: ...
-
-
-class _Founder(ProbedNode):
-    """The node's standing while it forms, and the replies of the others."""
-
-    def __init__(
-        self, directory: DataDirectory, identity: Identity, me: Member, listed: Mapping[str, str]
-    ) -> None:
-        self._directory = directory
-        self._me = me
-        self.listed = listed
-        self.identity = identity
-        self.replies = {}
-        self.hello = Hello("probe", me.name, me.uuid, "", me.peer_address, me.client_address)
-        self.activity = f"forming a cluster of {', '.join(sorted(listed))}"
-
-    def settle(self) -> str:
-        """Takes all steps it can, durably; returns what it waits for, "" when it is a member."""
-        while not self.identity.cluster_id:
-            decision = decide(self._me, self.identity.bound_members, self.listed, self.replies)
-            match decision:
-                case Wait(reason):
-                    return reason
-                case Bind(members):
-                    self._store(msgspec.structs.replace(self.identity, bound_members=members))
-                case Found(cluster_id):
-                    self._store(msgspec.structs.replace(self.identity, cluster_id=cluster_id))
-        return ""
-
-    def reply(self) -> HelloReply:
-        bound = self.identity.bound_members
-        me = msgspec.structs.replace(self.hello, cluster_id=cluster_id_of(bound))
-        listed = tuple(Member(name, "", at, "") for name, at in self.listed.items())
-        return accepted(me, "member" if self.identity.cluster_id else "forming", bound or listed)
+    def on_rejected(self, name: str, reply: HelloReply) -> None: ...
 
     def _store(self, identity: Identity) -> None:
         self._directory.store(identity)
@@ -171,7 +155,7 @@ class _Founder(ProbedNode):
 
 
 class _Prober:
-    """Probes each listed node repeatedly, on a thread for each."""
+    """Probes each listed node repeatedly, with one thread per node."""
 
     def __init__(
         self,
@@ -180,62 +164,60 @@ class _Prober:
         wake: Callable[[], None],
         certificates: Certificates | None,
     ) -> None:
-        self.answers: deque[tuple[str, HelloReply | str]] = deque()
-        """Names with their reply, or with why there is none."""
+        self.results: deque[tuple[str, HelloReply | str]] = deque()
+        """Pairs of a node's name and its reply or error message."""
         self._wake = wake
         self._certificates = certificates
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         for name, address in listed.items():
             if name != hello.name:
                 to_peer = msgspec.structs.replace(hello, target_name=name)
                 threading.Thread(
-                    target=self._probe_often,
+                    target=self._probe_loop,
                     args=(name, address, to_peer),
-                    name="founding-probe",
+                    name="bootstrap-probe",
                     daemon=True,
                 ).start()
 
-    def end(self) -> None:
-        """Stops probing; a thread that waits for a reply ends by its time-out."""
-        self._ended.set()
+    def stop(self) -> None:
+        """Stop probing. A thread that is waiting for a reply exits when its probe times out."""
+        self._stopped.set()
 
-    def _probe_often(self, name: str, address: str, hello: Hello) -> None:
-        while not self._ended.is_set():
+    def _probe_loop(self, name: str, address: str, hello: Hello) -> None:
+        while not self._stopped.is_set():
             try:
                 reply = probe(address, hello, PROBE_TIMEOUT_S, self._certificates)
-                self.answers.append((name, reply))
+                self.results.append((name, reply))
             except ProbeError as error:
-                self.answers.append((name, str(error)))
+                self.results.append((name, str(error)))
             self._wake()
-            self._ended.wait(PROBE_INTERVAL_S)
+            self._stopped.wait(PROBE_INTERVAL_S)
 
 
-def ask_peers(
-    node: ProbedNode,
+def _exchange_probes(
+    node: _BootstrapNode,
     listener: socket.socket,
     stop: threading.Event,
     report: Callable[[str], None],
-    certificates: Certificates | None = None,
-    timeout_s: float | None = None,
+    certificates: Certificates | None,
+    timeout_s: float | None,
 ) -> None:
-    """Asks and answers until the node is settled; `linger`: goes on answering for a moment.
-
-    Raises BootstrapStoppedError at `stop` or the time-out, and what `settle` raises.
-    """
+    """Send and answer probes until the node is a member."""
+    activity = f"bootstrapping a cluster of {', '.join(sorted(node.listed))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
     wakeup = Wakeup(poller, lambda: None)
     prober = _Prober(node.hello, node.listed, wakeup.set, certificates)
-    give_up_at = None if timeout_s is None else time.monotonic() + timeout_s
+    deadline = None if timeout_s is None else time.monotonic() + timeout_s
     report_at = time.monotonic() + REPORT_INTERVAL_S
     try:
         links.serve(listener)
-        while waiting_for := _take_replies(node, prober):
+        while waiting_for := _process_replies(node, prober):
             now = time.monotonic()
-            if stop.is_set() or (give_up_at is not None and now >= give_up_at):
-                raise BootstrapStoppedError(f"{node.activity} was given up: {waiting_for}")
+            if stop.is_set() or (deadline is not None and now >= deadline):
+                raise BootstrapStoppedError(f"stopped {activity}: {waiting_for}")
             if now >= report_at:
-                report(f"{node.activity}: {waiting_for}")
+                report(f"{activity}: {waiting_for}")
                 report_at = now + REPORT_INTERVAL_S
             poller.poll(_POLL_S)
             links.tick()
@@ -243,32 +225,32 @@ def ask_peers(
         _keep_answering(poller, links, stop)
         raise
     finally:
-        prober.end()
+        prober.stop()
         wakeup.close()
         links.close()
         poller.close()
 
 
 def _keep_answering(poller: Poller, links: PeerLinks, stop: threading.Event) -> None:
-    """Answers for a while, so that the other nodes see the outcome, too, and not just silence."""
-    until = time.monotonic() + REFUSAL_LINGER_S
+    """Keep answering briefly, so that the other nodes detect the conflict instead of a timeout."""
+    until = time.monotonic() + ERROR_LINGER_S
     while not stop.is_set() and time.monotonic() < until:
         poller.poll(_POLL_S)
         links.tick()
 
 
-def _take_replies(node: ProbedNode, prober: _Prober) -> str:
-    """Takes the replies that have arrived; returns what is missing, "" for nothing."""
+def _process_replies(node: _BootstrapNode, prober: _Prober) -> str:
+    """Process the replies received so far. Return what is still awaited, or "" when done."""
     failures: dict[str, str] = {}
-    while prober.answers:
-        name, answer = prober.answers.popleft()
-        if isinstance(answer, HelloReply):
-            node.replies[name] = answer
+    while prober.results:
+        name, result = prober.results.popleft()
+        if isinstance(result, HelloReply):
+            node.replies[name] = result
         else:
-            # The node is gone, and its disk may be, too.
+            # The node is unreachable and may return with another data directory.
             node.replies.pop(name, None)
-            failures[name] = answer
-    waiting_for = node.settle()
+            failures[name] = result
+    waiting_for = node.advance()
     if waiting_for and failures:
         return f"{waiting_for} ({'; '.join(failures.values())})"
     return waiting_for

@@ -1,57 +1,53 @@
-"""Decides how listed nodes become one cluster, and never two; pure.
+"""The bootstrap protocol: how the initial members form exactly one cluster. No I/O.
 
-Every node of a new cluster is started with the same list of names. Each has a uuid, durable before
-it answers anybody, and founds in two steps:
+Every node of a new cluster starts with the same list of names. Each has a UUID, which it persists
+before it answers any probe. Bootstrap has two steps:
 
-1. *Bind.* Once it knows all listed nodes, it agrees to the one first configuration that they make
-   together: their names, uuids and addresses, sorted; its SHA-256 is the cluster id. The agreement
-   is durable before any reply contains it, and a disk agrees once, for ever.
-2. *Found.* Once every listed node has replied that it is bound to the same configuration, or one of
-   them that it is a member of that cluster already, the node is a member. That is durable before
-   it speaks Raft, and only members speak Raft.
+1. *Bind.* Once a node has heard from all listed nodes, it agrees to the initial configuration: the
+   sorted names, UUIDs and addresses, whose SHA-256 is the cluster ID. The binding is persisted
+   before any reply contains it, and never changes.
+2. *Commit.* The node becomes a member once every listed node has replied that it is bound to the
+   same configuration, or one of them that it is already a member of that cluster. This is persisted
+   before the node sends any Raft message, and only members send Raft messages.
 
-Why no crash forks a cluster: a configuration is founded only if every uuid in it was bound to it,
-and a uuid is bound once. So two founded configurations share no uuid; but whoever founds has seen
-every other node of the list, so a second one needs new disks for all names at once, and a node that
-meets a member of a cluster it is not bound to refuses. A node that crashes before a step repeats
-it, with the same uuid, and can only come to the same configuration; one that crashes after it goes
-on from there. An old reply stays true, since a binding never changes. A disk
-lost between the steps leaves the others bound to one that is gone: nothing is founded then, and the
-text of the refusal says how to begin anew.
+Why a crash cannot cause a split brain: a configuration is committed only if every UUID in it is
+bound to it, and a UUID binds only once, so two committed configurations share no UUID. A node that
+commits has seen every listed node, so a second cluster would need new data directories for all
+names at once; and a node that meets a member of a cluster to which it is not bound fails. A node
+that crashes before a step repeats it with the same UUID and can only reach the same configuration;
+one that crashes after a step resumes from there. Old replies stay valid because bindings never
+change. If a data directory is lost between the steps, the others remain bound to a UUID that no
+longer exists: no cluster is formed, and the error explains how to start over.
 
-Must not know sockets, files or time; members/formation.py drives it.
+bootstrap.py drives this protocol.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 import msgspec
 
 from statehouse_cluster.interfaces import Member
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from statehouse_cluster.network.handshake import HelloReply
-
+from statehouse_cluster.network.handshake import HelloReply
 
 _CLUSTER_ID_LENGTH = 32
 
-_NOT_THIS_DISK = (
-    "a cluster with this member exists already and this disk is not the one it knows; if that one "
-    "is only not mounted, mount it; if it is lost, remove the member, then start this node with "
+_WRONG_DATA_DIRECTORY = (
+    "a cluster with this member already exists, but it knows a different data directory. If that "
+    "volume is not mounted, mount it; if it is lost, remove the member, then start this node with "
     "--join and add it"
 )
-_BEGIN_ANEW = (
-    "no cluster has been founded and nothing is stored yet: stop all listed nodes, empty their "
+_START_OVER = (
+    "no cluster was bootstrapped and no data is stored yet: stop all listed nodes, empty their "
     "data directories and start them again"
 )
 
 
 class BootstrapError(Exception):
-    """These nodes cannot become a cluster as they are; the text says why and what to do."""
+    """These nodes cannot form a cluster. The message says why and what to do."""
 
 
 class Wait(NamedTuple):
@@ -61,22 +57,22 @@ class Wait(NamedTuple):
 
 
 class Bind(NamedTuple):
-    """Store these as the node's bound members, then reply with them and decide again."""
+    """Persist these as the node's bound members, then include them in replies and decide again."""
 
     members: tuple[Member, ...]
 
 
-class Found(NamedTuple):
-    """Store the cluster id: the node is a member."""
+class Commit(NamedTuple):
+    """Persist the cluster ID, which makes the node a member."""
 
     cluster_id: str
 
 
-Decision = Wait | Bind | Found
+Decision = Wait | Bind | Commit
 
 
 def cluster_id_of(members: Collection[Member]) -> str:
-    """The id of the cluster that these found; "" for none."""
+    """Return the ID of the cluster with these initial members, or "" if there are none."""
     if not members:
         return ""
     rows = [
@@ -92,36 +88,42 @@ def decide(
     listed: Collection[str],
     replies: Mapping[str, HelloReply],
 ) -> Decision:
-    """The next step of a node that is no member yet.
+    """Return the next step for a node that is not a member yet.
 
-    `bound` is the configuration it agreed to, empty before that; `listed` all names, its own
-    included; `replies` the last reply of each other node. BootstrapError if it cannot end well.
+    Args:
+        me: This node.
+        bound: The configuration to which it is bound; empty before that.
+        listed: The names of all initial members, including this node.
+        replies: The latest reply of each other node.
+
+    Raises:
+        BootstrapError: Bootstrap cannot succeed.
     """
     if bound and {member.name for member in bound} != set(listed):
         raise BootstrapError(
             f"{me.name} has already agreed to form a cluster of {_names(m.name for m in bound)}, "
-            f"but was now started with {_names(listed)}; start it with the first list"
+            f"but was now started with {_names(listed)}; start it with the original list"
         )
     for name, reply in replies.items():
-        # First of all: beside a cluster that lives, no other advice is safe.
+        # Check this first: if a cluster already exists, advice to empty directories is unsafe.
         if reply.ok and reply.name == name and reply.state == "member":
             _check_member(me, bound, reply)
-            return Found(cluster_id_of(bound))
+            return Commit(cluster_id_of(bound))
     conflicts = [_conflict(me, bound, listed, name, reply) for name, reply in replies.items()]
     conflict = next(filter(None, conflicts), "")
     missing = set(listed) - {me.name} - set(replies)
     if missing:
         return Wait(
-            f"{_names(missing)} did not answer yet" + (f", and {conflict}" * bool(conflict))
+            f"no response yet from {_names(missing)}" + (f", and {conflict}" * bool(conflict))
         )
     if conflict:
-        raise BootstrapError(f"{conflict}; {_BEGIN_ANEW}")
+        raise BootstrapError(f"{conflict}; {_START_OVER}")
     if not bound:
-        return Bind(_first_configuration(me, replies))
+        return Bind(_initial_configuration(me, replies))
     unbound = [name for name, reply in replies.items() if not reply.cluster_id]
     if unbound:
-        return Wait(f"{_names(unbound)} did not agree yet")
-    return Found(cluster_id_of(bound))
+        return Wait(f"waiting for {_names(unbound)} to agree")
+    return Commit(cluster_id_of(bound))
 
 
 def _conflict(
@@ -131,30 +133,31 @@ def _conflict(
     name: str,
     reply: HelloReply,
 ) -> str:
-    """Why these disks cannot form a cluster with each other, or "".
+    """Return why these data directories cannot form a cluster, or "" if they can.
 
-    Raises BootstrapError where a setting is wrong.
+    Raises:
+        BootstrapError: A node is misconfigured.
     """
     if not reply.ok:
-        raise BootstrapError(f"the node at the address of {name} refused: {reply.text}")
+        raise BootstrapError(f"the node at the address of {name} rejected the probe: {reply.text}")
     if reply.name != name:
         raise BootstrapError(
             f"the node at the address of {name} is {reply.name}; correct the list of peers"
         )
     if reply.state != "forming":
         raise BootstrapError(
-            f"{name} is {reply.state}, it does not form a cluster; start all listed nodes with the "
-            "same list, with empty data directories and without --join"
+            f"{name} is not bootstrapping (its state is {reply.state}); start all listed nodes "
+            "with the same list, with empty data directories and without --join"
         )
     if {member.name for member in reply.members} != set(listed):
         raise BootstrapError(
-            f"{me.name} was told to form a cluster of {_names(listed)}, {name} one of "
+            f"{me.name} lists the initial members {_names(listed)}, but {name} lists "
             f"{_names(member.name for member in reply.members)}; start all with the same list"
         )
     if bound:
         return _bound_conflict(me, bound, reply)
     if reply.cluster_id and all(member.uuid != me.uuid for member in reply.members):
-        return f"{name} has agreed to form a cluster with another disk of {me.name}"
+        return f"{name} has agreed to form a cluster with another data directory of {me.name}"
     return ""
 
 
@@ -163,25 +166,25 @@ def _check_member(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> N
         return
     if all(member.name != me.name for member in reply.members):
         raise BootstrapError(
-            f"{reply.name} is a member of cluster {reply.cluster_id}, which does not know "
+            f"{reply.name} is a member of cluster {reply.cluster_id}, which does not include "
             f"{me.name}; start this node with --join and add it"
         )
-    raise BootstrapError(_NOT_THIS_DISK)
+    raise BootstrapError(_WRONG_DATA_DIRECTORY)
 
 
 def _bound_conflict(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> str:
     known = next(member for member in bound if member.name == reply.name)
     if known.uuid != reply.uuid:
-        return f"{me.name} has agreed to form a cluster with another disk of {reply.name}"
+        return f"{me.name} has agreed to form a cluster with another data directory of {reply.name}"
     if reply.cluster_id not in ("", cluster_id_of(bound)):
         return (
-            f"{reply.name} has agreed to another first configuration than {me.name}, since a disk "
-            "or an address changed in between"
+            f"{reply.name} and {me.name} have agreed to different initial configurations, because "
+            "a data directory or an address changed during bootstrap"
         )
     return ""
 
 
-def _first_configuration(me: Member, replies: Mapping[str, HelloReply]) -> tuple[Member, ...]:
+def _initial_configuration(me: Member, replies: Mapping[str, HelloReply]) -> tuple[Member, ...]:
     others = [
         Member(name, reply.uuid, reply.peer_address, reply.client_address)
         for name, reply in replies.items()
@@ -189,14 +192,14 @@ def _first_configuration(me: Member, replies: Mapping[str, HelloReply]) -> tuple
     members = tuple(sorted([me, *others], key=lambda member: member.name))
     if len({member.uuid for member in members}) < len(members):
         raise BootstrapError(
-            f"two of {_names(m.name for m in members)} have the same uuid: a data directory was "
-            f"copied; {_BEGIN_ANEW}"
+            f"two of {_names(m.name for m in members)} have the same UUID: a data directory was "
+            f"copied; {_START_OVER}"
         )
     for name, reply in replies.items():
         if reply.cluster_id not in ("", cluster_id_of(members)):
             raise BootstrapError(
-                f"{name} has agreed to another first configuration, since a disk or an address "
-                f"changed in between; {_BEGIN_ANEW}"
+                f"{name} has agreed to a different initial configuration, because a data directory "
+                f"or an address changed during bootstrap; {_START_OVER}"
             )
     return members
 

@@ -1,39 +1,31 @@
-"""Recognises members: no message counts before the receiver knows the sender's disk; pure.
+"""Verifies a member's data directory before any of its messages are accepted. No I/O.
 
-A hello in the name of a member may come from that member, from a copy of its data directory that
-runs elsewhere, from an older copy at the right place, or from a stranger. A member's disk is
-recognised by the boot id it showed last. For another boot id this node asks at the member's own
-address whether it is in use there, refuses meanwhile, and takes the next hello: only the process
-that answers at the address counts. Then disk/boots.py says whether the disk is an older copy.
-
-It must not know sockets, time or Raft; `inquire` asks, `remember` stores.
+A hello with a member's name may come from that member, from a copy of its data directory running
+elsewhere, from an older copy at the right address, or from an impostor. A member is accepted if it
+presents the same boot ID as last time. For a new boot ID, this node probes the member's registered
+address to verify that the process there owns the ID, and rejects hellos until it has the answer.
+disk/incarnation.py then decides whether the data directory was rolled back.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
 import msgspec
 
-from statehouse_cluster.disk.incarnation import Boots, LastSeen, forgotten, is_proven
-from statehouse_cluster.network.handshake import HelloReply
+from statehouse_cluster.disk.incarnation import BootHistory, LastSeen, detect_rollback, is_authentic
+from statehouse_cluster.interfaces import Member
+from statehouse_cluster.network.handshake import Code, Hello, HelloReply
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Final
-
-    from statehouse_cluster.interfaces import Member
-    from statehouse_cluster.network.handshake import Code, Hello
+PEERS_MAX: Final = 64
+"""Number of data directories tracked. The least recently updated ones are evicted."""
 
 
-DISKS_MAX: Final = 64
-"""Disks that are remembered, those of members seen latest."""
+class SendProbe(Protocol):
+    """Probes the node at an address without blocking.
 
-
-class Inquire(Protocol):
-    """Asks the node at an address who it is, without blocking.
-
-    `done` gets the reply, or why there is none, later and on the same thread.
+    `done` is called later, on the same thread, with the reply or an error message.
     """
 
     def __call__(
@@ -42,112 +34,111 @@ class Inquire(Protocol):
 
 
 class RollbackDetector:
-    """What one node remembers of the others' disks."""
+    """Tracks what this node last saw of each peer's data directory; `remember` persists it."""
 
     def __init__(
         self,
         seen: Iterable[LastSeen],
-        inquire: Inquire,
+        send_probe: SendProbe,
         remember: Callable[[tuple[LastSeen, ...]], None],
     ) -> None:
-        self._seen = {disk.uuid: disk for disk in seen}
-        self._inquire = inquire
+        self._seen = {peer.uuid: peer for peer in seen}
+        self._send_probe = send_probe
         self._remember = remember
-        self._asking: set[str] = set()
-        """The uuids of members that are being asked."""
-        self._answers: dict[str, tuple[str, bool]] = {}
-        """By uuid: a boot id, and whether it is in use at the member's address."""
+        self._probing: set[str] = set()
+        """UUIDs of the members with a probe in flight."""
+        self._probe_results: dict[str, tuple[str, bool]] = {}
+        """By UUID: a boot ID, and whether the process at the member's address owns it."""
 
     def check(
         self, hello: Hello, member: Member, me: Hello, acknowledged: tuple[int, int]
     ) -> tuple[Code, str]:
-        """Why `hello` is not accepted as the member's, as a code and in words; ("", "") if it is.
+        """Return a rejection code and message, or ("", "") if `hello` comes from the member.
 
-        `acknowledged` is the term and index that the member has acknowledged to this node, as far
-        as it knows.
+        `acknowledged` is the latest (term, index) that this node knows the member to have
+        acknowledged.
         """
         boot = hello.boots.current
         seen = self._seen.get(member.uuid) or LastSeen(member.uuid, 0, "")
         if not boot:
-            return "unconfirmed", f"{member.name!r} shows no start of its disk"
+            return "unconfirmed", f"{member.name!r} presented no boot ID"
         if boot == seen.boot:
             return "", ""
-        answer = self._answers.get(member.uuid)
-        if answer != (boot, True):
-            self._ask(member, boot, me)
-            if answer == (boot, False):
-                return "two-processes", _two_processes(member)
+        result = self._probe_results.get(member.uuid)
+        if result != (boot, True):
+            self._verify_boot_id(member, boot, me)
+            if result == (boot, False):
+                return "two-processes", _two_processes_message(member)
             return "unconfirmed", (
-                f"{member.name!r} has started anew, and did not confirm it at its address "
-                f"{member.peer_address} yet"
+                f"{member.name!r} restarted; waiting to verify its boot ID at {member.peer_address}"
             )
-        # A disk that was never recognised may have acknowledged it since the start that it shows:
-        # while this node waited to be added, any member might call it.
+        # Skip this for a directory that was never verified: a joining node accepts any member, so
+        # the acknowledgement may be more recent than the start that the hello describes.
         if seen.boot and acknowledged > (seen.term, seen.acknowledged):
             seen = _with_progress(seen, acknowledged)
-        if why := forgotten(hello.boots, seen):
-            return "old-copy", _old_copy(member.name, why)
-        del self._answers[member.uuid]
+        if reason := detect_rollback(hello.boots, seen):
+            return "old-copy", _stale_copy_message(member.name, reason)
+        del self._probe_results[member.uuid]
         self._store([_with_boots(seen, hello.boots)])
         return "", ""
 
-    def remind(self, member: Member, me: Hello) -> None:
-        """Tells a member that knows this node no more what is remembered of its disk.
+    def report_last_seen(self, member: Member, me: Hello) -> None:
+        """Send what this node last saw of a member to that member, which no longer knows us.
 
-        An older copy may have fewer members, and so would ask none that can refuse it.
+        An older copy may have a smaller configuration, and so never dial a node that can detect it.
         """
         seen = self._seen.get(member.uuid)
         if seen is not None:
-            question = msgspec.structs.replace(
-                me, purpose="probe", target_name=member.name, boots=Boots(), seen=seen
+            request = msgspec.structs.replace(
+                me, purpose="probe", target_name=member.name, boots=BootHistory(), seen=seen
             )
-            self._inquire(member.peer_address, question, lambda reply: None)
+            self._send_probe(member.peer_address, request, lambda reply: None)
 
     def note_progress(self, acknowledged: dict[str, tuple[int, int]]) -> None:
-        """Remembers for good how far members have acknowledged: term and index by uuid."""
+        """Persist the members' acknowledged (term, index), given by UUID."""
         known = [(self._seen.get(uuid), progress) for uuid, progress in acknowledged.items()]
-        moved = [
+        advanced = [
             _with_progress(seen, progress)
             for seen, progress in known
             if seen is not None and progress > (seen.term, seen.acknowledged)
         ]
-        if moved:
-            self._store(moved)
+        if advanced:
+            self._store(advanced)
 
-    def _store(self, disks: Iterable[LastSeen]) -> None:
-        for disk in disks:
-            self._seen.pop(disk.uuid, None)
-            self._seen[disk.uuid] = disk
-        self._seen = dict(list(self._seen.items())[-DISKS_MAX:])
+    def _store(self, peers: Iterable[LastSeen]) -> None:
+        for peer in peers:
+            self._seen.pop(peer.uuid, None)
+            self._seen[peer.uuid] = peer
+        self._seen = dict(list(self._seen.items())[-PEERS_MAX:])
         self._remember(tuple(self._seen.values()))
 
-    def _ask(self, member: Member, boot: str, me: Hello) -> None:
-        if member.uuid in self._asking:
+    def _verify_boot_id(self, member: Member, boot: str, me: Hello) -> None:
+        if member.uuid in self._probing:
             return
-        self._asking.add(member.uuid)
+        self._probing.add(member.uuid)
 
         def done(reply: HelloReply | str) -> None:
-            self._asking.discard(member.uuid)
+            self._probing.discard(member.uuid)
             if isinstance(reply, HelloReply) and reply.ok:
                 is_owner = reply.uuid == member.uuid and reply.owns_boot
-                _, is_known = self._answers.get(member.uuid, ("", False))
-                # An impostor that keeps saying hello must not keep the member itself out.
+                _, is_known = self._probe_results.get(member.uuid, ("", False))
+                # An impostor that keeps sending hellos must not lock out the real member.
                 if is_owner or not is_known:
-                    self._answers[member.uuid] = (boot, is_owner)
+                    self._probe_results[member.uuid] = (boot, is_owner)
 
-        question = msgspec.structs.replace(
-            me, purpose="probe", target_name=member.name, boots=Boots(), boot_asked=boot
+        request = msgspec.structs.replace(
+            me, purpose="probe", target_name=member.name, boots=BootHistory(), boot_asked=boot
         )
-        self._inquire(member.peer_address, question, done)
+        self._send_probe(member.peer_address, request, done)
 
 
-def reminded(me: Hello, seen: LastSeen) -> str:
-    """Why the disk of this node is an older copy, if a member proves it by what it has seen."""
-    why = forgotten(me.boots, seen) if is_proven(me.boots, seen) else ""
-    return _old_copy(me.name, why) if why else ""
+def check_own_rollback(me: Hello, seen: LastSeen) -> str:
+    """Return an error message if a member's `seen` proves that this node was rolled back."""
+    reason = detect_rollback(me.boots, seen) if is_authentic(me.boots, seen) else ""
+    return _stale_copy_message(me.name, reason) if reason else ""
 
 
-def _with_boots(seen: LastSeen, boots: Boots) -> LastSeen:
+def _with_boots(seen: LastSeen, boots: BootHistory) -> LastSeen:
     first = boots.count - len(boots.ids) + 1
     return msgspec.structs.replace(
         seen, count=boots.count, boot=boots.current, first=first, first_boot=boots.ids[0]
@@ -159,17 +150,17 @@ def _with_progress(seen: LastSeen, acknowledged: tuple[int, int]) -> LastSeen:
     return msgspec.structs.replace(seen, term=term, acknowledged=index)
 
 
-def _two_processes(member: Member) -> str:
+def _two_processes_message(member: Member) -> str:
     return (
-        f"another process answers as {member.name!r} at {member.peer_address}, the address its "
-        "cluster knows: two processes run with copies of one data directory; stop the one that "
-        "listens elsewhere"
+        f"another process is running as {member.name!r} at its registered address "
+        f"{member.peer_address}: two processes are using copies of one data directory; stop the "
+        "one that listens elsewhere"
     )
 
 
-def _old_copy(name: str, why: str) -> str:
+def _stale_copy_message(name: str, reason: str) -> str:
     return (
-        f"the data directory of {name!r} is an older copy: {why}. Writes it acknowledged "
+        f"the data directory of {name!r} is an older copy: {reason}. Writes it acknowledged "
         f"may be missing; remove {name} from the cluster, empty its data directory, start "
         "it with --join and add it again"
     )

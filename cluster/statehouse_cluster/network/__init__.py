@@ -1,1 +1,1 @@
-"""Connections between the members of a cluster."""
+"""The peer transport: TCP connections, mutual TLS, the handshake and the wire format."""

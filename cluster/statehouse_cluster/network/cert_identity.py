@@ -1,41 +1,39 @@
-"""Says whose a certificate is by the names in it, also where a company has names of its own."""
+"""Maps the names in a certificate to a node or a user, using configurable patterns."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+DEFAULT_PATTERNS: Final = "statehouse://node/{node},statehouse://user/{user}"
+"""The names in certificates issued by `statehousectl cert`."""
 
-OWN: Final = "statehouse://node/{node},statehouse://user/{user}"
-"""The names that `statehousectl secure` gives."""
-
-_PLACE: Final = re.compile(r"\{(node|user)\}")
+_PLACEHOLDER: Final = re.compile(r"\{(node|user)\}")
 _KINDS: Final = {"dns": "DNS", "cn": "CN"}
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _LABEL: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
-"""Of a host only one part is the name: n1.db.corp is not the host of a node n1.db."""
+"""A name in a DNS pattern is a single label, so n1.db.corp cannot identify a node "n1.db"."""
 
 
 class _Pattern(NamedTuple):
-    """Text around the name of a node or a user."""
+    """The prefix and suffix around the name of a node or user."""
 
     kind: str
-    """Where it stands in a certificate: URI, DNS or CN, the common name."""
+    """The certificate field to match: URI, DNS or CN (common name)."""
     before: str
     owner: str
-    """node or user."""
+    """Either "node" or "user"."""
     after: str
 
     def name_in(self, text: str) -> str:
-        """The name, or nothing."""
+        """Return the name that `text` contains, or "" if it does not match."""
         name = _LABEL if self.kind == "DNS" else _NAME
-        found = re.fullmatch(f"{re.escape(self.before)}({name}){re.escape(self.after)}", text)
-        return "" if found is None else found[1]
+        match = re.fullmatch(f"{re.escape(self.before)}({name}){re.escape(self.after)}", text)
+        return "" if match is None else match[1]
 
-    def may_be(self, other: _Pattern) -> bool:
-        """Whether one text could be a name by both."""
+    def overlaps(self, other: _Pattern) -> bool:
+        """Return whether some text could match both patterns."""
         starts = sorted((self.before, other.before), key=len)
         ends = sorted((self.after, other.after), key=len)
         rest = starts[1][len(starts[0]) :] + ends[1][: len(ends[1]) - len(ends[0])]
@@ -47,26 +45,32 @@ class _Pattern(NamedTuple):
         )
 
 
-class Names:
-    """How the certificates of nodes and users are told."""
+class IdentityPatterns:
+    """The patterns that identify nodes and users in certificates."""
 
     def __init__(self, patterns: str = "") -> None:
-        """patterns: such as "dns:{node}.db.corp,spiffe://corp/people/{user}"; empty: `OWN`.
+        """Parse comma-separated patterns, such as "dns:{node}.db.corp,spiffe://corp/user/{user}".
 
-        Raises ValueError.
+        An empty string selects `DEFAULT_PATTERNS`.
+
+        Raises:
+            ValueError: A pattern is invalid, none is for nodes, or node and user patterns overlap.
         """
-        self._patterns = [_parsed(text.strip()) for text in (patterns or OWN).split(",")]
-        nodes = [one for one in self._patterns if one.owner == "node"]
+        self._patterns = [
+            _parse_pattern(text.strip()) for text in (patterns or DEFAULT_PATTERNS).split(",")
+        ]
+        nodes = [pattern for pattern in self._patterns if pattern.owner == "node"]
         if not nodes:
-            raise ValueError("no pattern has {node}, so no node could prove who it is; add one")
+            raise ValueError("no pattern contains {node}, so no node could authenticate; add one")
         for user in self._patterns:
-            if user.owner == "user" and any(user.may_be(node) for node in nodes):
-                raise ValueError("a user's certificate could be taken for a node's; set them apart")
+            if user.owner == "user" and any(user.overlaps(node) for node in nodes):
+                raise ValueError("a {user} pattern overlaps a {node} pattern; make them distinct")
 
     def owner_of(self, names: Iterable[tuple[str, str]]) -> str:
-        """Whose certificate has these names, as "node/n1" or "user/ada"; "" if not exactly one's.
+        """Return the owner, such as "node/n1" or "user/ada", or "" unless exactly one matches.
 
-        names: each with its kind: URI, DNS or CN.
+        Args:
+            names: The certificate's (kind, value) pairs, where kind is URI, DNS or CN.
         """
         owners = {
             f"{pattern.owner}/{name}"
@@ -77,22 +81,22 @@ class Names:
         return owners.pop() if len(owners) == 1 else ""
 
 
-def names_in(facts: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """The names in what `ssl` tells of a certificate."""
-    yield from facts.get("subjectAltName", ())
-    for part in facts.get("subject", ()):
+def names_in(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the (kind, value) names of a certificate decoded by `ssl.SSLSocket.getpeercert`."""
+    yield from certificate.get("subjectAltName", ())
+    for part in certificate.get("subject", ()):
         for key, value in part:
             if key == "commonName":
                 yield "CN", value
 
 
-def _parsed(text: str) -> _Pattern:
+def _parse_pattern(text: str) -> _Pattern:
     prefix, colon, rest = text.partition(":")
     kind = _KINDS.get(prefix, "URI")
-    parts = _PLACE.split(text if kind == "URI" else rest)
+    parts = _PLACEHOLDER.split(text if kind == "URI" else rest)
     if not colon or len(parts) != 3 or (kind == "URI" and "://" not in parts[0]):
         raise ValueError(
-            f"{text!r} is no pattern; write a URI, dns:HOST or cn:NAME, with one {{node}} or "
-            "{user} in it"
+            f"{text!r} is not a valid pattern; use a URI, dns:HOST or cn:NAME that contains one "
+            "{node} or {user}"
         )
     return _Pattern(kind, *parts)

@@ -1,4 +1,4 @@
-"""Loads the certificates of a node, and loads them again when their files change."""
+"""Loads a node's certificates, and reloads them when the files change."""
 
 from __future__ import annotations
 
@@ -6,233 +6,242 @@ import ipaddress
 import math
 import ssl
 import time
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from statehouse_cluster.interfaces import CertificateInfo, Revocations
-from statehouse_cluster.network.cert_identity import Names, names_in
+from statehouse_cluster.network.cert_identity import IdentityPatterns, names_in
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-    from pathlib import Path
-
-WRONG_TIMES: Final = (9, 10)
-"""OpenSSL's codes for a certificate that does not count yet, or no more."""
+VALIDITY_ERROR_CODES: Final = (9, 10)
+"""OpenSSL's verification codes for "not yet valid" and "expired"."""
 _FILES: Final = ("ca.crt", "node.crt", "node.key")
-_LOOK_S: Final = 1.0
-"""How often the files are looked at, at most."""
+_CHECK_INTERVAL_S: Final = 1.0
+"""Minimum interval between checks for changed files."""
 _DAY_S: Final = 86_400
 _WARNING_DAYS: Final = (1, 7, 30)
 
 
 class CertificateError(Exception):
-    """A node cannot prove who it is with these files; the text says why and what to do."""
+    """The node's certificate files are unusable. The message says why and what to do."""
 
 
 Pem = tuple[bytes, bytes, bytes]
-"""The authority, the certificate and its key."""
+"""The CA certificate, the node's certificate and its private key."""
 
 
 class _Loaded(NamedTuple):
     pem: Pem
     contexts: dict[bool, ssl.SSLContext]
-    """By whether the node accepts the connection."""
+    """Keyed by `server_side`."""
     web: ssl.SSLContext
-    authorities: frozenset[bytes]
-    facts: CertificateInfo
+    cas: frozenset[bytes]
+    info: CertificateInfo
 
 
 class NodeCertificates:
-    """The certificates in a folder, as last found whole; used by any thread."""
+    """The most recent valid certificates in a directory. Thread-safe."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         name: str,
         hosts: Collection[str],
         report: Callable[[str], None],
         warn: Callable[[str], None],
-        names: Names | None = None,
+        patterns: IdentityPatterns | None = None,
     ) -> None:
-        """hosts: what others connect to, so the certificate must name them.
+        """Load the certificates.
 
-        names: how the certificates of nodes and users are told; None: as this product names them.
+        Args:
+            directory: Contains ca.crt, node.crt and node.key.
+            name: This node's name, which the certificate must carry.
+            hosts: The hosts that clients connect to, which the certificate must include.
+            report: Receives informational log lines.
+            warn: Receives warnings.
+            patterns: Maps certificate names to nodes and users; None for the default patterns.
 
-        Raises CertificateError.
+        Raises:
+            CertificateError: The files are missing, unreadable or invalid.
         """
         self._report, self._warn = report, warn
-        self.withdrawals = 0
-        self._paths = [folder / file for file in _FILES]
-        self.bans = Revocations(frozenset(), {})
+        self.ca_removals = 0
+        self._paths = [directory / file for file in _FILES]
+        self.revocations = Revocations(frozenset(), {})
         self._name = name
-        self.owner_of = (names or Names()).owner_of
+        self.owner_of = (patterns or IdentityPatterns()).owner_of
         self._hosts = hosts
         self._lock = Lock()
-        self._looked_at_s = time.monotonic()
-        self._state = self._states()
+        self._checked_at_s = time.monotonic()
+        self._file_stats = self._stat_files()
         self._loaded = self._load()
         self._warned_days = math.inf
-        self._complaint = ""
-        """What was last said to be wrong with the files."""
-        self._look_at_end()
+        self._reload_error = ""
+        """The last reload error that was logged."""
+        self._warn_about_expiry()
 
-    def context(self, *, accepts: bool) -> ssl.SSLContext:
-        """For the next connection with another node."""
-        return self._current().contexts[accepts]
+    def context(self, *, server_side: bool) -> ssl.SSLContext:
+        """Return the TLS context for the next peer connection."""
+        return self._current().contexts[server_side]
 
     def web_context(self) -> ssl.SSLContext:
-        """For connections that need no certificate of the other side; the same until it changes."""
+        """Return a server context with optional client certificates. It changes only on reload."""
         return self._current().web
 
     def pem(self) -> Pem:
-        """For the next connection with a client."""
+        """Return the credentials for the next client connection."""
         return self._current().pem
 
-    def ban(self, serials: Collection[str], began_before_s: Mapping[str, int]) -> None:
-        """Sets which certificates are revoked, on open connections too; see `Revocations`."""
-        bans = Revocations(frozenset(serials), began_before_s)
-        if bans != self.bans:
-            self.bans = bans
+    def set_revocations(self, serials: Collection[str], issued_before_s: Mapping[str, int]) -> None:
+        """Set the revoked certificates (see `Revocations`). Open connections are affected too."""
+        revocations = Revocations(frozenset(serials), issued_before_s)
+        if revocations != self.revocations:
+            self.revocations = revocations
 
-    def facts(self) -> CertificateInfo:
-        """About the certificate of this node.
+    def info(self) -> CertificateInfo:
+        """Return details of this node's certificate.
 
-        Ask regularly: so new files, and the coming end of the old ones, are noticed.
+        Call this periodically: it also reloads changed files and warns about expiry.
         """
-        return self._current().facts
+        return self._current().info
 
     def _current(self) -> _Loaded:
         with self._lock:
             now_s = time.monotonic()
-            if now_s < self._looked_at_s + _LOOK_S:
+            if now_s < self._checked_at_s + _CHECK_INTERVAL_S:
                 return self._loaded
-            self._looked_at_s = now_s
+            self._checked_at_s = now_s
             try:
-                states = self._states()
-                if states != self._state:
+                stats = self._stat_files()
+                if stats != self._file_stats:
                     before, self._loaded = self._loaded, self._load()
-                    # Only after success: the cause of a failure, such as the mode of the key or the
-                    # clock, may go away without a change of the files.
-                    self._state = states
+                    # Update only on success: the cause of a failure, such as the key's file mode or
+                    # the clock, may be fixed without changing the files.
+                    self._file_stats = stats
                     self._warned_days = math.inf
-                    self.withdrawals += bool(before.authorities - self._loaded.authorities)
+                    self.ca_removals += bool(before.cas - self._loaded.cas)
                     self._report(f"loaded the new certificates in {self._paths[0].parent}")
-                self._complaint = ""
+                self._reload_error = ""
             except CertificateError as error:
-                if str(error) != self._complaint:
-                    self._complaint = str(error)
-                    self._warn(f"the certificates from before count until a restart: {error}")
-            self._look_at_end()
+                if str(error) != self._reload_error:
+                    self._reload_error = str(error)
+                    self._warn(
+                        f"certificate reload failed; still using the previous certificates: {error}"
+                    )
+            self._warn_about_expiry()
             return self._loaded
 
-    def _look_at_end(self) -> None:
-        """Warns 30, 7 and 1 days before the certificate ends, and when it has ended."""
-        days = (self._loaded.facts.ends_at_s - time.time_ns() // 10**9) / _DAY_S
-        passed = next((limit for limit in (0, *_WARNING_DAYS) if days <= limit), math.inf)
-        if passed < self._warned_days:
-            self._warned_days = passed
+    def _warn_about_expiry(self) -> None:
+        """Warn 30, 7 and 1 days before the certificate expires, and once it has expired."""
+        days = (self._loaded.info.expires_at_s - time.time_ns() // 10**9) / _DAY_S
+        threshold = next((limit for limit in (0, *_WARNING_DAYS) if days <= limit), math.inf)
+        if threshold < self._warned_days:
+            self._warned_days = threshold
             left = math.ceil(days)
-            when = "has ended" if days <= 0 else f"ends in {left} day{'s' if left > 1 else ''}"
-            self._warn(f"{self._paths[1]} {when}; make a new one: statehousectl secure renew")
+            when = "has expired" if days <= 0 else f"expires in {left} day{'s' if left > 1 else ''}"
+            self._warn(f"{self._paths[1]} {when}; renew it: statehousectl cert renew")
 
-    def _states(self) -> list[tuple[int, int, int]]:
+    def _stat_files(self) -> list[tuple[int, int, int]]:
         try:
-            found = [path.stat() for path in self._paths]
+            stats = [path.stat() for path in self._paths]
         except PermissionError as error:
-            raise _not_readable(error) from None
+            raise _permission_error(error) from None
         except OSError as error:
             raise CertificateError(
-                f"{error.filename}: {error.strerror}; give the folder that `statehousectl secure` "
-                "made for this node"
+                f"{error.filename}: {error.strerror}; use the directory that `statehousectl cert` "
+                "created for this node"
             ) from None
-        return [(state.st_ino, state.st_size, state.st_mtime_ns) for state in found]
+        return [(stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in stats]
 
     def _load(self) -> _Loaded:
-        authority, certificate, key = self._paths
+        ca, certificate, key = self._paths
         try:
-            state = key.stat()
+            stat = key.stat()
             # Kubernetes gives secrets to root and lets the node's group read them.
-            if state.st_mode & (0o037 if state.st_uid == 0 else 0o077):
-                raise CertificateError(f"others can read {key}: chmod 600 {key}")
-            pem = authority.read_bytes(), certificate.read_bytes(), key.read_bytes()
-            contexts = {accepts: self._context(accepts) for accepts in (True, False)}
-            said = rehearse_handshake(contexts[True], contexts[False])
+            if stat.st_mode & (0o037 if stat.st_uid == 0 else 0o077):
+                raise CertificateError(f"{key} is accessible to other users: chmod 600 {key}")
+            pem = ca.read_bytes(), certificate.read_bytes(), key.read_bytes()
+            contexts = {server_side: self._context(server_side) for server_side in (True, False)}
+            decoded = handshake_in_memory(contexts[True], contexts[False])
         except ssl.SSLCertVerificationError as error:
-            clock = "if the clock is right here, and where it was made, " * (
-                error.verify_code in WRONG_TIMES
+            clock = "check the clocks here and where it was issued, then " * (
+                error.verify_code in VALIDITY_ERROR_CODES
             )
             raise CertificateError(
-                f"{certificate} is refused with {authority}: {error.verify_message}; {clock}make a "
-                "new one: statehousectl secure renew"
+                f"{certificate} failed verification against {ca}: {error.verify_message}; "
+                f"{clock}renew it: statehousectl cert renew"
             ) from error
         except PermissionError as error:
-            raise _not_readable(error) from None
+            raise _permission_error(error) from None
         except (OSError, ValueError) as error:
             raise CertificateError(
                 f"{certificate} and {key} cannot be used: {error}; copy them again"
             ) from None
-        self._check(said, certificate)
-        issuer = {key: value for part in said["issuer"] for key, value in part}
-        ends_at_s = ssl.cert_time_to_seconds(said["notAfter"])
-        authorities = frozenset(contexts[True].get_ca_certs(binary_form=True))
-        facts = CertificateInfo(issuer.get("commonName", ""), ends_at_s)
+        self._check(decoded, certificate)
+        issuer = {key: value for part in decoded["issuer"] for key, value in part}
+        expires_at_s = ssl.cert_time_to_seconds(decoded["notAfter"])
+        cas = frozenset(contexts[True].get_ca_certs(binary_form=True))
+        info = CertificateInfo(issuer.get("commonName", ""), expires_at_s)
         web = self._context(True)
         web.verify_mode = ssl.CERT_OPTIONAL
-        return _Loaded(pem, contexts, web, authorities, facts)
+        return _Loaded(pem, contexts, web, cas, info)
 
-    def _context(self, accepts: bool) -> ssl.SSLContext:
-        authority, certificate, key = self._paths
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
+    def _context(self, server_side: bool) -> ssl.SSLContext:
+        ca, certificate, key = self._paths
+        context = ssl.SSLContext(
+            ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT
+        )
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # Between nodes the node's name counts, not that of its machine.
+        # Peers are authenticated by node name, not by host name.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(authority)
+        context.load_verify_locations(ca)
         context.load_cert_chain(certificate, key)
-        if accepts:
+        if server_side:
             context.num_tickets = 0
         return context
 
-    def _check(self, facts: dict[str, Any], certificate: Path) -> None:
-        names = facts.get("subjectAltName", ())
-        if self.owner_of(names_in(facts)) != f"node/{self._name}":
-            owners = [value for _, value in names_in(facts)]
+    def _check(self, decoded: dict[str, Any], certificate: Path) -> None:
+        names = decoded.get("subjectAltName", ())
+        if self.owner_of(names_in(decoded)) != f"node/{self._name}":
+            owners = [value for _, value in names_in(decoded)]
             raise CertificateError(
-                f"{certificate} is that of {', '.join(owners) or 'nobody'}, and this node is "
-                f"{self._name}: copy the folder that was made for it"
+                f"{certificate} was issued to {', '.join(owners) or 'no name'}, but this node is "
+                f"{self._name}: copy the directory that was created for it"
             )
-        hosts = {_plain(value) for kind, value in names if kind in ("DNS", "IP Address")}
-        missing = [host for host in self._hosts if _plain(host) not in hosts]
+        hosts = {_normalize_host(value) for kind, value in names if kind in ("DNS", "IP Address")}
+        missing = [host for host in self._hosts if _normalize_host(host) not in hosts]
         if missing:
             raise CertificateError(
-                f"{certificate} does not name {missing[0]}, where clients find this node; make it "
-                f"again: statehousectl secure node {self._name}={missing[0]}"
+                f"{certificate} does not include {missing[0]}, the host that clients connect to; "
+                f"reissue it: statehousectl cert node {self._name}={missing[0]}"
             )
 
 
-def rehearse_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-    """Has both sides shake hands without a network; returns what the client's certificate says.
+def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
+    """Perform a TLS handshake in memory, and return the client's decoded certificate.
 
     Raises ssl.SSLError.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
-    opening = client.wrap_bio(to_client, to_server)
-    for side in (opening, accepting) * 2:
+    connecting = client.wrap_bio(to_client, to_server)
+    for side in (connecting, accepting) * 2:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
     return accepting.getpeercert() or {}
 
 
-def _not_readable(error: PermissionError) -> CertificateError:
+def _permission_error(error: PermissionError) -> CertificateError:
     return CertificateError(
-        f"this user may not read {error.filename}: give the folder and all in it to the user that "
-        "runs the node, by chown -R"
+        f"permission denied for {error.filename}: the user that runs the node must own the "
+        "certificate directory and its files; use chown -R"
     )
 
 
-def _plain(host: str) -> str:
+def _normalize_host(host: str) -> str:
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:

@@ -1,37 +1,29 @@
-"""Reads and writes frames on one non-blocking socket.
+"""Reads and writes frames on a non-blocking socket.
 
-Bytes that cannot be written at once wait in a bounded queue until the socket is writable again. A
-send never calls back: the next poll reports its failure. It must not know what a payload means, nor
-who is at the other side.
+Data that cannot be written immediately waits in a bounded send queue until the socket is writable.
+`send` never invokes a callback: a write error is reported by the next poll.
 """
 
 from __future__ import annotations
 
 import socket
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import Final
 
-from statehouse_cluster.network.poller import READ, WRITE
-from statehouse_cluster.network.tls import TlsError, TlsStream
+from statehouse_cluster.network.poller import READ, WRITE, Poller
+from statehouse_cluster.network.tls import Stream, Tls, TlsError, TlsStream
 from statehouse_cluster.network.wire import FrameReader, WireError, frame
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Final
-
-    from statehouse_cluster.network.poller import Poller
-    from statehouse_cluster.network.tls import Stream, Tls
-
-
 RECEIVE_BYTES_MAX: Final = 256 * 1024
-"""Bytes taken from a socket for one readiness, so that no peer holds the thread for long."""
+"""Maximum read per readiness event, so that one peer cannot monopolize the thread."""
 
 WINDOW_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Bytes that may wait to be written to one socket."""
+"""Capacity of a connection's send queue."""
 
 _BUFFERS_MAX: Final = 64
-"""Frames handed to the kernel in one call."""
+"""Maximum number of frames per `sendmsg` call."""
 
 _KEEPALIVE_IDLE_S: Final = 10
 _KEEPALIVE_INTERVAL_S: Final = 5
@@ -39,10 +31,10 @@ _KEEPALIVE_COUNT: Final = 3
 
 
 class Connection:
-    """A connected socket, owned by the thread that polls.
+    """A connected socket, owned by the polling thread.
 
-    `on_payload` gets each whole payload. `on_end` is called once, with the reason, when the other
-    side or an error ends the connection; not when the owner closes it.
+    `on_payload` receives each complete payload. `on_end` is called once, with the reason, when the
+    peer or an error closes the connection, but not when the owner does.
     """
 
     def __init__(
@@ -61,38 +53,38 @@ class Connection:
         self._on_payload = on_payload
         self._on_end = on_end
         self._reader = FrameReader(payload_bytes_max)
-        # The system makes its pages when they are used. To make so large a buffer for each read
-        # costs more than the read.
+        # Reused, because allocating this much for every read would cost more than the read itself.
+        # The OS commits its pages only when they are touched.
         self._received = memoryview(bytearray(RECEIVE_BYTES_MAX))
         self._queue: deque[memoryview] = deque()
         self._payloads_left = 0
         self._failure = ""
         self.queued_bytes = 0
-        """Bytes that wait to be written."""
+        """The size of the send queue."""
         self.closed = False
         poller.subscribe(connected.fileno(), self._on_event, READ)
 
     @property
     def is_full(self) -> bool:
-        """Whether the window takes nothing more, however small."""
+        """Whether the send queue is at its limit."""
         return self.queued_bytes >= WINDOW_BYTES_MAX
 
     @property
     def is_between_frames(self) -> bool:
-        """Whether nothing was received beyond the payload that is being handled."""
+        """Whether nothing has been received after the payload that is being handled."""
         return self._reader.buffered_bytes == 0 and self._payloads_left == 0
 
     def allow_payloads(self, bytes_max: int) -> None:
-        """Sets the size of the largest payload accepted from now on."""
+        """Set the maximum size of received payloads."""
         self._reader.bytes_max = bytes_max
 
     def rebind(self, on_payload: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
-        """Replaces the callbacks."""
+        """Replace the callbacks."""
         self._on_payload = on_payload
         self._on_end = on_end
 
     def send(self, payload: bytes) -> bool:
-        """Writes or queues a payload; False, and nothing is sent, when the window has no room."""
+        """Write or queue a payload. Return False, sending nothing, if closed or out of space."""
         if self.closed or self._failure:
             return False
         framed = frame(payload)
@@ -101,7 +93,7 @@ class Connection:
         try:
             framed = framed if self._tls is None else self._tls.encrypt(framed)
         except TlsError as error:
-            # The next poll reports it, for a socket can nearly always be written.
+            # The next poll reports the error, because a socket is almost always writable.
             self._failure = str(error)
             self._poller.modify(self._socket.fileno(), READ | WRITE)
             return False
@@ -112,35 +104,35 @@ class Connection:
         return True
 
     def fail(self, reason: str) -> None:
-        """Closes the connection as the other side's doing; call it from a callback of the poll."""
+        """Close the connection and call `on_end`. Call this only from a poll callback."""
         if not self.closed:
             on_end = self._on_end
             self.close()
             on_end(reason)
 
     def close(self) -> None:
-        """Closes the socket; what is queued is lost. A second call does nothing."""
+        """Close the socket, discarding queued data. Idempotent."""
         if not self.closed:
-            self._leave().close()
+            self._release().close()
 
     def detach(self) -> Stream:
-        """Gives the socket away, blocking from now on; the connection counts as closed."""
-        connected, tls = self._leave(), self._tls
+        """Return the socket as a blocking stream, and mark this connection as closed."""
+        connected, tls = self._release(), self._tls
         connected.setblocking(True)
         return connected if tls is None else TlsStream(connected, tls)
 
     def read_early(self) -> None:
-        """Handles what arrived with the end of the TLS handshake: no event tells of it."""
+        """Process data that arrived with the end of the TLS handshake, which causes no event."""
         if self._tls is not None:
             self._receive(b"")
 
-    def _leave(self) -> socket.socket:
+    def _release(self) -> socket.socket:
         self.closed = True
         self._poller.unsubscribe(self._socket.fileno())
         self._queue.clear()
         self.queued_bytes = 0
-        # The callbacks hold whoever holds this connection. The collector of cycles runs rarely, and
-        # the buffers are large.
+        # The callbacks form a reference cycle with the owner. Break it now, because the cyclic
+        # garbage collector runs rarely and the buffers are large.
         self._on_payload = self._on_end = _ignore
         self._received = memoryview(b"")
         self._reader = FrameReader(0)
@@ -151,7 +143,7 @@ class Connection:
             self._write()
         if self._failure:
             self.fail(self._failure)
-        elif mask & ~WRITE:
+        elif mask & READ:
             self._read()
 
     def _read(self) -> None:
@@ -165,7 +157,7 @@ class Connection:
         if received_bytes:
             self._receive(self._received[:received_bytes])
         else:
-            self.fail("the other side closed the connection")
+            self.fail("connection closed by the peer")
 
     def _receive(self, data: bytes | memoryview) -> None:
         try:
@@ -183,16 +175,16 @@ class Connection:
     def _write(self) -> None:
         try:
             while self._queue:
-                self._forget(self._socket.sendmsg(list(islice(self._queue, _BUFFERS_MAX))))
+                self._consume(self._socket.sendmsg(list(islice(self._queue, _BUFFERS_MAX))))
         except (BlockingIOError, InterruptedError):
             pass
         except OSError as error:
-            # The next poll reports it: a socket that failed is always ready.
+            # The next poll reports the error, because a failed socket is always ready.
             self._failure = str(error)
-        waits = bool(self._queue)
-        self._poller.modify(self._socket.fileno(), READ | WRITE if waits else READ)
+        has_backlog = bool(self._queue)
+        self._poller.modify(self._socket.fileno(), READ | WRITE if has_backlog else READ)
 
-    def _forget(self, sent_bytes: int) -> None:
+    def _consume(self, sent_bytes: int) -> None:
         self.queued_bytes -= sent_bytes
         while sent_bytes:
             first = self._queue[0]
@@ -204,23 +196,24 @@ class Connection:
 
 
 def _ignore(_: object) -> None:
-    """A closed connection calls nobody."""
+    """Replaces the callbacks of a closed connection."""
 
 
 def set_options(peer: socket.socket) -> None:
-    """Sends small frames without delay, and finds dead peers by probes."""
+    """Disable Nagle's algorithm and enable TCP keepalive."""
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)
+    if hasattr(socket, "TCP_KEEPIDLE"):  # Not on macOS.
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_S)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_COUNT)
 
 
 def is_connected_to_itself(peer: socket.socket) -> bool:
-    """True for a socket that dialed a port without a listener and was given that very port.
+    """Detect a TCP self-connect: a dial to an unused local port that was assigned that same port.
 
-    The kernel picks ports from a range in which nodes may listen, too. Such a connection would keep
-    the port from the node it belongs to.
+    Nodes may listen in the ephemeral port range, and such a connection would keep a node from
+    binding its port.
     """
     try:
         return bool(peer.getsockname() == peer.getpeername())

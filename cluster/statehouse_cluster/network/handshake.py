@@ -1,36 +1,32 @@
-"""The handshake: how two nodes introduce themselves before a connection means anything; pure.
+"""The peer handshake, in which two nodes identify themselves on a new connection. No I/O.
 
-A connection opens with one `Hello` of the side that dialed and one `HelloReply` of the side that
-accepted, each in a frame of wire.py. Both begin with a mark and the protocol version, which tells a
-node of another version from garbage. Later releases may add fields at the end. `judge` answers a
-hello, `verify` checks the answer. It must not know sockets, disks or Raft.
+The dialing side sends one `Hello` and the accepting side one `HelloReply`, each in a frame (see
+wire.py). Both start with a magic number and the protocol version, so that a node of another version
+can be distinguished from garbage. Later releases may append fields. `check_hello` produces the
+reply, and `verify` checks it.
 """
 
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from collections.abc import Iterable
+from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from statehouse_cluster.disk.incarnation import Boots, LastSeen
+from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import LEVEL_MIN, Member
 from statehouse_cluster.network.wire import WireError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Final
-
 
 PROTOCOL_VERSION: Final = 3
 
 HELLO_BYTES_MAX: Final = 64 * 1024
-"""Bytes of the payload of a frame that holds a hello or its reply."""
+"""Maximum payload size of a frame that contains a hello or its reply."""
 
-_HEAD: Final = struct.Struct("!4sBH")
+_HEADER: Final = struct.Struct("!4sBH")
 _MAGIC: Final = b"SHPP"
 
-# Printable ASCII only: all of it may end in a log or on a terminal.
+# Printable ASCII only, because any of these may be written to a log or a terminal.
 Name = Annotated[str, msgspec.Meta(pattern=r"\A([A-Za-z0-9][A-Za-z0-9._-]{0,62})?\Z")]
 Id = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,64}\Z")]
 Address = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,300}\Z")]
@@ -54,170 +50,178 @@ Code = Literal[
     "outdated",
 ]
 
-PASSING: Final = frozenset({"unconfirmed", "not-ready"})
-"""Refusals that normally end by themselves within a second."""
+TRANSIENT_CODES: Final = frozenset({"unconfirmed", "not-ready"})
+"""Rejection codes for conditions that normally clear within a second."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who dials, and what for."""
+    """Identifies the dialing node and the purpose of the connection."""
 
     purpose: Purpose
     name: Name
     uuid: Id
     cluster_id: Id
-    """Empty while the node belongs to none."""
+    """Empty until the node belongs to a cluster."""
     peer_address: Address
     client_address: Address
     target_name: Name = ""
-    """The node that the dialer wants to reach; empty: whichever listens there."""
+    """The node that the dialer expects; empty for any node."""
     snapshot_id: Id = ""
-    boots: Boots = Boots()
-    """The starts of the dialer's disk. Empty in a probe: only members get to see them."""
+    boots: BootHistory = BootHistory()
+    """The dialer's boot history. Empty in a probe, because only members may see boot IDs."""
     boot_asked: Id = ""
-    """In a probe: the boot id that somebody showed who claims to be the node that is probed."""
+    """In a probe: a boot ID to verify, presented by a node that claimed to be the target."""
     level: int = LEVEL_MIN
-    """The highest feature level that the dialer's program knows."""
+    """The highest feature level that the dialer's release supports."""
     seen: LastSeen | None = None
-    """In a probe: what the dialer remembers of the disk of the node that is probed."""
+    """In a probe: what the dialer last saw of the target's data directory."""
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who accepted, what it knows, and whether it takes the connection."""
+    """Identifies the accepting node, and accepts or rejects the connection."""
 
     ok: bool
     code: Word
-    """A `Code`, or one of a later release; empty if and only if `ok`."""
+    """A `Code`, possibly one added by a later release. Empty if and only if `ok`."""
     text: Text
-    """The refusal in words."""
+    """The error message of a rejection."""
     name: Name
     uuid: Id
     cluster_id: Id
-    """In state "forming": of the first configuration it has bound itself to, else empty."""
+    """In state "forming": the ID of the initial configuration it is bound to, or empty."""
     peer_address: Address
     client_address: Address
     state: State
     members: tuple[Member, ...] = ()
-    """In state "forming": the nodes it was listed with, those not met without uuid."""
-    refused_uuid: Id = ""
-    """With codes "removed" and "old-copy": the disk that may not take part any more. That ends a
-    node for ever, so the node compares it with its own."""
+    """In state "forming": the initial members, with empty UUIDs until the node is bound."""
+    rejected_uuid: Id = ""
+    """With "removed", "old-copy" or a final "outdated": the UUID that is rejected. Such a rejection
+    stops a node, so the receiver first compares this with its own UUID."""
     owns_boot: bool = False
-    """Whether `Hello.boot_asked` is the boot id of this very process."""
+    """Whether `Hello.boot_asked` is this process's boot ID."""
     level: int = LEVEL_MIN
-    """The highest feature level that its program knows."""
+    """The highest feature level that the accepting node's release supports."""
 
 
 class ProtocolVersionError(WireError):
-    """A hello or reply of another protocol version."""
+    """The peer uses a different protocol version."""
 
     def __init__(self, version: int) -> None:
+        advice = (
+            "upgrade the peer to commit 868b382c first"
+            if version < PROTOCOL_VERSION
+            else "run releases with the same protocol version"
+        )
         super().__init__(
-            f"the other side speaks peer protocol version {version}, this node {PROTOCOL_VERSION}; "
-            "run releases that share a version"
+            f"the peer uses protocol version {version}, but this node uses {PROTOCOL_VERSION}; "
+            f"{advice}"
         )
         self.version = version
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The payload of a hello; WireError if it is too large."""
+    """Encode a hello. Raises WireError if it is too large."""
     return _encode(1, hello)
 
 
 def decode_hello(payload: bytes) -> Hello:
-    """The hello in a payload; ProtocolVersionError or another WireError."""
+    """Decode a hello. Raises ProtocolVersionError or another WireError."""
     return _decode(1, payload, _HELLO)
 
 
 def encode_reply(reply: HelloReply) -> bytes:
-    """The payload of a reply; WireError if it is too large."""
+    """Encode a reply. Raises WireError if it is too large."""
     return _encode(2, reply)
 
 
 def decode_reply(payload: bytes) -> HelloReply:
-    """The reply in a payload; ProtocolVersionError or another WireError."""
+    """Decode a reply. Raises ProtocolVersionError or another WireError."""
     reply = _decode(2, payload, _REPLY)
     if reply.ok != (reply.code == ""):
-        raise WireError("a hello reply says both yes and no")
+        raise WireError("a hello reply's `ok` flag contradicts its code")
     return reply
 
 
 def accepted(me: Hello, state: State, members: tuple[Member, ...]) -> HelloReply:
-    """The reply of a node that takes the connection; `me` is what it says of itself."""
-    place = me.cluster_id, me.peer_address, me.client_address
-    return HelloReply(True, "", "", me.name, me.uuid, *place, state, members, level=me.level)
+    """Build the reply with which the node described by `me` accepts a connection."""
+    location = me.cluster_id, me.peer_address, me.client_address
+    return HelloReply(True, "", "", me.name, me.uuid, *location, state, members, level=me.level)
 
 
-def refused(me: HelloReply, code: Code, text: str, *, refused_uuid: str = "") -> HelloReply:
-    """`me` with a refusal."""
-    return msgspec.structs.replace(me, ok=False, code=code, text=text, refused_uuid=refused_uuid)
+def rejected(me: HelloReply, code: Code, text: str, *, rejected_uuid: str = "") -> HelloReply:
+    """Return a copy of `me` that rejects the connection."""
+    return msgspec.structs.replace(me, ok=False, code=code, text=text, rejected_uuid=rejected_uuid)
 
 
 def outdated(name: str, known: int, required: int) -> str:
-    """Why a node cannot take part in a cluster with a later feature level, in words."""
+    """Return the error message for a node that does not support the cluster's feature level."""
     return (
-        f"the cluster has feature level {required}, and the program of {name} knows {known} at "
-        f"most: run a newer release on {name}; its data is as it was"
+        f"the cluster has feature level {required}, but {name} supports at most {known}: upgrade "
+        f"{name} to a newer release; its data is unchanged"
     )
 
 
-def judge(hello: Hello, me: HelloReply, known: Iterable[Member] = ()) -> HelloReply:
-    """The answer of a node to a hello: `me`, or `me` with a refusal.
+def check_hello(hello: Hello, me: HelloReply, known: Iterable[Member] = ()) -> HelloReply:
+    """Return this node's reply to a hello: `me`, or a rejection derived from it.
 
-    `me` describes the node (ok, no code). `known` may speak Raft to it and fetch from it: its
-    members and those it is about to add. A joiner that knows no members yet accepts any cluster.
+    Args:
+        hello: The received hello.
+        me: This node's accepting reply.
+        known: The members and learners, which may open Raft and snapshot connections. A joining
+            node that knows none yet accepts any cluster.
     """
     if hello.target_name not in ("", me.name) or hello.name == me.name:
-        text = f"this is node {me.name!r}; {hello.name!r} looked for {hello.target_name!r} here"
-        return refused(me, "wrong-name", text)
+        text = f"this is node {me.name!r}, but {hello.name!r} expected {hello.target_name!r}"
+        return rejected(me, "wrong-name", text)
     if hello.purpose == "probe":
         return me
     if me.state == "removed":
-        # The removal of this node: a caller that took it for its own would end for ever.
-        return refused(me, "retired", f"node {me.name!r} was itself removed from its cluster")
+        # Not "removed": a dialer that mistook this for its own removal would stop permanently.
+        return rejected(me, "retired", f"node {me.name!r} was itself removed from its cluster")
     if me.state == "forming" or not hello.cluster_id:
         who = me.name if me.state == "forming" else hello.name
-        return refused(me, "not-ready", f"{who!r} has no cluster yet; nothing to do but wait")
+        return rejected(me, "not-ready", f"{who!r} has no cluster yet; no action is needed")
     if hello.cluster_id != me.cluster_id and not (me.state == "joining" and not me.cluster_id):
         text = (
-            f"{me.name!r} is of cluster {me.cluster_id!r}, {hello.name!r} is not: if that cluster "
-            f"took the place of its own, stop {hello.name}, put its data directory aside, start it "
-            "with --join and add it"
+            f"{me.name!r} belongs to cluster {me.cluster_id!r}, but {hello.name!r} does not. If "
+            f"that cluster replaced its own, stop {hello.name}, move its data directory away, "
+            "start it with --join and add it"
         )
-        return refused(me, "wrong-cluster", text)
+        return rejected(me, "wrong-cluster", text)
     known = tuple(known)
-    return me if me.state == "joining" and not known else _judge_member(hello, me, known)
+    return me if me.state == "joining" and not known else _check_member(hello, me, known)
 
 
-def _judge_member(hello: Hello, me: HelloReply, known: tuple[Member, ...]) -> HelloReply:
-    # A name may be known with the disk of a removed member, and with that of its successor.
+def _check_member(hello: Hello, me: HelloReply, known: tuple[Member, ...]) -> HelloReply:
+    # One name can have two UUIDs: that of a removed member and that of its replacement.
     uuids = {member.uuid for member in known if member.name == hello.name}
     if not uuids:
-        text = f"{hello.name!r} is no member of the cluster {me.cluster_id!r}; add it first"
-        return refused(me, "unknown-member", text)
+        text = f"{hello.name!r} is not a member of cluster {me.cluster_id!r}; add it first"
+        return rejected(me, "unknown-member", text)
     if hello.uuid not in uuids:
         text = (
-            f"the disk of {hello.name!r} is not the one its cluster knows; remove {hello.name}, "
-            "then start it with --join and an empty data directory and add it"
+            f"the data directory of {hello.name!r} is not the one registered in the cluster; "
+            f"remove {hello.name}, start it with --join and an empty data directory, and add it"
         )
-        return refused(me, "wrong-uuid", text)
+        return rejected(me, "wrong-uuid", text)
     return me
 
 
 def verify(reply: HelloReply, name: str, uuid: str, cluster_id: str) -> HelloReply:
-    """The reply as the side that dialed takes it: a refusal of its own if another node answered.
+    """Check a reply on the dialing side. Return it, or a rejection if the wrong node answered.
 
-    An empty `uuid` is not checked.
+    An empty `uuid` matches any.
     """
     if not reply.ok:
         return reply
     if reply.name != name:
-        return refused(reply, "wrong-name", f"node {reply.name!r} answered instead of {name!r}")
+        return rejected(reply, "wrong-name", f"node {reply.name!r} answered instead of {name!r}")
     if uuid and reply.uuid != uuid:
-        text = f"{name!r} answered with a disk that is not the one its cluster knows"
-        return refused(reply, "wrong-uuid", text)
+        text = f"the data directory of {name!r} is not the one registered in the cluster"
+        return rejected(reply, "wrong-uuid", text)
     if reply.cluster_id not in ("", cluster_id):
-        text = f"{name!r} is of another cluster, {reply.cluster_id!r}"
-        return refused(reply, "wrong-cluster", text)
+        text = f"{name!r} belongs to another cluster, {reply.cluster_id!r}"
+        return rejected(reply, "wrong-cluster", text)
     return reply
 
 
@@ -230,21 +234,21 @@ def _encode(kind: int, message: msgspec.Struct) -> bytes:
     try:
         body = msgspec.msgpack.encode(message)
     except UnicodeEncodeError as error:
-        raise WireError(f"a hello holds text that is no Unicode: {error}") from error
-    if len(body) > HELLO_BYTES_MAX - _HEAD.size:
-        raise WireError(f"a hello of {len(body)} bytes is over {HELLO_BYTES_MAX=}")
-    return _HEAD.pack(_MAGIC, kind, PROTOCOL_VERSION) + body
+        raise WireError(f"a hello contains invalid Unicode: {error}") from error
+    if len(body) > HELLO_BYTES_MAX - _HEADER.size:
+        raise WireError(f"a hello of {len(body)} bytes exceeds the limit of {HELLO_BYTES_MAX}")
+    return _HEADER.pack(_MAGIC, kind, PROTOCOL_VERSION) + body
 
 
 def _decode(kind: int, payload: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
-    if len(payload) < _HEAD.size or len(payload) > HELLO_BYTES_MAX:
-        raise WireError(f"{len(payload)} bytes are no hello")
-    magic, kind_sent, version = _HEAD.unpack_from(payload)
+    if len(payload) < _HEADER.size or len(payload) > HELLO_BYTES_MAX:
+        raise WireError(f"invalid hello: {len(payload)} bytes")
+    magic, kind_sent, version = _HEADER.unpack_from(payload)
     if magic != _MAGIC or kind_sent != kind:
-        raise WireError("what came first is no hello of this protocol")
+        raise WireError("invalid hello: not the Statehouse peer protocol")
     if version != PROTOCOL_VERSION:
         raise ProtocolVersionError(version)
     try:
-        return decoder.decode(payload[_HEAD.size :])
+        return decoder.decode(payload[_HEADER.size :])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"a hello is malformed: {error}") from error

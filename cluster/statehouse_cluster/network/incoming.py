@@ -1,73 +1,70 @@
-"""Accepts what peers open to this node: the listener, hellos, and one link for each name.
+"""Accepts peer connections: the listener, the handshake, and one incoming link per peer.
 
-Nothing but the reply to a hello is ever sent on an accepted connection. Until its hello is accepted
-a connection is pending; pending ones are few and have little time. The newest accepted connection
-of a name closes the one before it, so no late frame of an older connection is ever handed on. It
-must not know what messages mean, nor who may connect: `admit` decides.
+The only thing ever sent on an accepted connection is the reply to its hello. Until that hello is
+accepted the connection is pending; pending connections are limited in number and time. A peer's new
+connection closes its previous one, so a delayed frame from the old connection is never delivered.
+The `admit` callback decides who may connect.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Final, Protocol
 
 from statehouse_cluster.network.addresses import Address, look_up
 from statehouse_cluster.network.connection import Connection, set_options
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
-    PASSING,
+    TRANSIENT_CODES,
+    Hello,
+    HelloReply,
     decode_hello,
     encode_reply,
 )
-from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S
+from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S, LinkContext
 from statehouse_cluster.network.poller import READ
-from statehouse_cluster.network.tls import Handshake, TlsError
+from statehouse_cluster.network.tls import Handshake, Stream, Tls, TlsError
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, decode
 
-if TYPE_CHECKING:
-    from typing import Final
-
-    from statehouse_cluster.network.handshake import Hello, HelloReply
-    from statehouse_cluster.network.outgoing import LinkContext
-    from statehouse_cluster.network.tls import Stream, Tls
-
+_log = logging.getLogger("statehouse.cluster.network")
 
 PENDING_MAX: Final = 64
-"""Connections that have not completed their hello; one more closes the oldest."""
+"""Maximum number of connections without a completed handshake. Beyond it, the oldest is closed."""
 
 ACCEPTS_MAX: Final = 16
-"""Connections accepted for one readiness of the listener."""
+"""Maximum number of connections accepted per readiness event."""
 
 ACCEPT_PAUSE_S: Final = 0.1
-"""How long the listener rests after an accept failed for want of descriptors or memory."""
+"""How long to stop accepting after running out of file descriptors or memory."""
 
 _BACKLOG: Final = 128
-_SCARCE: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class IncomingCallbacks(Protocol):
-    """What accepted connections call, always from within a poll."""
+    """Callbacks of accepted connections, always invoked from within a poll."""
 
     def admit(self, hello: Hello) -> HelloReply:
-        """Decides about a hello of any purpose; the reply of a refusal is sent, too."""
+        """Return the reply to a hello of any purpose. A rejection is sent to the peer too."""
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
-        """A message of an admitted peer; WireError if no honest peer sends it."""
+        """Handle a message from an admitted peer. Raise WireError for a protocol violation."""
 
     def on_peer_closed(self, name: str) -> None:
-        """The peer's connection to us ended, and no newer one stands in for it."""
+        """The peer's connection has closed and was not replaced by a newer one."""
 
     def on_snapshot_request(self, connection: Stream, hello: Hello) -> None:
-        """The stream of an admitted fetcher: blocking, its reply sent, and the owner's now."""
+        """Take ownership of an admitted snapshot stream. It is blocking; the reply was sent."""
 
 
 Message = dict[str, object]
 Peek = Callable[[str, Message], None]
-"""Sees a peer's name and message before its turn comes; must change nothing that the log says."""
+"""Inspects a held message and its sender's name. Must not modify the Raft log."""
 
 
 @dataclass(eq=False)
@@ -75,12 +72,12 @@ class _Pending:
     address: str
     deadline: float
     handshake: Handshake | None = None
-    """Under way, without a connection yet."""
+    """The TLS handshake, which precedes `connection`."""
     connection: Connection | None = None
     node: str = ""
-    """Whose certificate it has; empty without TLS."""
+    """The node name in the peer's certificate; empty without TLS."""
     answered: bool = False
-    """It was refused or a probe: it has its reply and should close."""
+    """Whether it was a probe or was rejected: the reply was sent and the peer should disconnect."""
 
     def close(self) -> None:
         if self.connection is not None:
@@ -90,7 +87,7 @@ class _Pending:
 
 
 def open_listener(host: str, port: int) -> socket.socket:
-    """A non-blocking listening socket; port 0 lets the kernel pick. OSError if it cannot be."""
+    """Open a non-blocking listening socket; port 0 picks a free port. Raises OSError."""
     endpoint = look_up(Address(host, port))[0]
     listener = socket.socket(endpoint.family, socket.SOCK_STREAM)
     try:
@@ -128,54 +125,54 @@ class IncomingLinks:
         self._peek: Peek | None = None
         self._held: list[tuple[str, Connection, Message]] = []
         self.held_bytes = 0
-        """The size of the messages that are held."""
+        """The total size of the held messages."""
 
     def serve(self, listener: socket.socket) -> None:
-        """Accepts from a non-blocking listening socket, which stays the caller's to close."""
+        """Start accepting on a non-blocking listening socket, which the caller still owns."""
         self._listener = listener
         self._context.poller.subscribe(listener.fileno(), self._on_acceptable, READ)
 
     def drop(self, name: str) -> None:
-        """Closes a peer's connection, if it has one; no callback is made."""
+        """Close a peer's connection, if any, without invoking callbacks."""
         connection = self._links.pop(name, None)
         if connection is not None:
             connection.close()
 
     def hold(self, peek: Peek) -> None:
-        """Holds messages until `release`; `peek` sees each as it arrives."""
+        """Hold incoming messages until `release`, passing each to `peek` as it arrives."""
         self._peek = peek
 
     def release(self) -> None:
-        """Hands on the messages that were held, in order."""
+        """Deliver the held messages in order."""
         held, self._held = self._held, []
         self._peek, self.held_bytes = None, 0
         for name, connection, message in held:
             if not connection.closed:
-                self._hand_on(name, connection, message)
+                self._deliver(name, connection, message)
 
-    def hang_up_all(self) -> None:
-        """Ends all accepted connections; no callback is made."""
+    def disconnect_all(self) -> None:
+        """Close all accepted connections without invoking callbacks."""
         for pending in list(self._pending):
-            self._dismiss(pending, "")
+            self._close_pending(pending, "")
         for name in list(self._links):
             self.drop(name)
 
     def tick(self, now: float) -> None:
-        """Ends pending connections that take too long; resumes a paused listener."""
+        """Close pending connections that have timed out, and resume a paused listener."""
         for pending in [pending for pending in self._pending if pending.deadline <= now]:
-            reason = "" if pending.answered else "no hello in time"
-            self._dismiss(pending, reason)
+            reason = "" if pending.answered else "timed out waiting for a hello"
+            self._close_pending(pending, reason)
         if self._resume_at is not None and now >= self._resume_at:
             self._resume_at = None
             if self._listener is not None:
                 self.serve(self._listener)
 
     def close(self) -> None:
-        """Ends all accepted connections and stops accepting; no callback is made."""
+        """Stop accepting and close all accepted connections, without invoking callbacks."""
         if self._listener is not None:
             self._context.poller.unsubscribe(self._listener.fileno())
             self._listener = None
-        self.hang_up_all()
+        self.disconnect_all()
 
     def _on_acceptable(self, descriptor: int, _mask: int) -> None:
         for _ in range(ACCEPTS_MAX):
@@ -186,54 +183,56 @@ class IncomingLinks:
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:
-                if error.errno not in _SCARCE:
-                    continue  # That connection failed, not the listener.
-                # The listener would be ready again at once, and keep the thread busy.
+                if error.errno not in _RESOURCE_ERRORS:
+                    continue  # Only this connection failed, not the listener.
+                # The listener would stay ready and make the thread spin.
                 self._context.poller.unsubscribe(descriptor)
                 self._resume_at = self._context.clock() + ACCEPT_PAUSE_S
-                self._context.report(f"a connection cannot be accepted: {error}; trying again")
+                self._context.report(f"cannot accept a connection: {error}; retrying")
                 return
             self._accept(accepted, f"{address[0]}:{address[1]}")
 
     def _accept(self, accepted: socket.socket, address: str) -> None:
+        _log.debug("accepted a connection from %s", address)
         try:
             accepted.setblocking(False)
             set_options(accepted)
         except OSError:
-            accepted.close()  # It is gone already.
+            accepted.close()  # The peer has already disconnected.
             return
         if len(self._pending) >= PENDING_MAX:
-            # A host that floods the port displaces its own connections first.
+            # A host that floods the port evicts its own connections first.
             host = _host(address)
-            rivals = [pending for pending in self._pending if _host(pending.address) == host]
-            oldest = next(iter(rivals or self._pending))
-            self._dismiss(oldest, "too many connections without a hello")
+            same_host = [pending for pending in self._pending if _host(pending.address) == host]
+            oldest = next(iter(same_host or self._pending))
+            self._close_pending(oldest, "too many connections without a hello")
         pending = _Pending(address, self._context.clock() + HELLO_TIMEOUT_S)
         self._pending[pending] = None
         certificates = self._context.certificates
         if certificates is None:
             self._await_hello(pending, accepted, None)
             return
-        handshake = Handshake(accepted, certificates, HELLO_TIMEOUT_S, accepts=True)
+        handshake = Handshake(accepted, certificates, HELLO_TIMEOUT_S, server_side=True)
         pending.handshake = handshake
         done = partial(self._on_handshake, pending, accepted)
         try:
             self._context.jobs.run("peer-handshake", handshake.run, done)
         except RuntimeError as error:
             accepted.close()
-            self._dismiss(pending, str(error))
+            self._close_pending(pending, str(error))
 
     def _on_handshake(self, pending: _Pending, accepted: socket.socket, tls: Tls | str) -> None:
         if pending not in self._pending:
-            return  # It was dismissed meanwhile.
+            return  # It was closed during the handshake.
         try:
             if isinstance(tls, str):
-                self._dismiss(pending, tls)
+                self._close_pending(pending, tls)
                 return
             pending.node = tls.node
         except TlsError as error:
-            self._dismiss(pending, str(error))
+            self._close_pending(pending, str(error))
             return
+        _log.debug("TLS handshake with %s at %s completed", tls.peer, pending.address)
         accepted.setblocking(False)
         self._await_hello(pending, accepted, tls)
 
@@ -242,13 +241,13 @@ class IncomingLinks:
             accepted,
             self._context.poller,
             lambda payload: self._on_hello(pending, payload),
-            lambda reason: self._dismiss(pending, "" if pending.answered else reason),
+            lambda reason: self._close_pending(pending, "" if pending.answered else reason),
             payload_bytes_max=HELLO_BYTES_MAX,
             tls=tls,
         )
         pending.connection.read_early()
 
-    def _dismiss(self, pending: _Pending, reason: str) -> None:
+    def _close_pending(self, pending: _Pending, reason: str) -> None:
         self._pending.pop(pending, None)
         pending.close()
         if reason:
@@ -260,33 +259,41 @@ class IncomingLinks:
     def _on_hello(self, pending: _Pending, payload: bytes) -> None:
         connection = pending.connection
         if connection is None or pending.answered or not connection.is_between_frames:
-            self._dismiss(pending, "it did not wait for the reply to its hello")
+            self._close_pending(pending, "the peer sent data before the reply to its hello")
             return
         try:
             hello = decode_hello(payload)
         except WireError as error:
-            self._dismiss(pending, str(error))
+            self._close_pending(pending, str(error))
             return
-        # Any node may ask who this is, also one that is about to make a new cluster.
+        # Any node may probe under any name, for example one that is about to force a new cluster.
         if pending.node and hello.name != pending.node and hello.purpose != "probe":
-            text = f"it says that it is {hello.name}, and its certificate {pending.node}"
-            self._dismiss(pending, text)
+            text = f"the peer claims to be {hello.name}, but has the certificate of {pending.node}"
+            self._close_pending(pending, text)
             return
         reply = self._callbacks.admit(hello)
+        _log.debug(
+            "%s hello from %s at %s (feature level %d): %s",
+            hello.purpose,
+            hello.name,
+            pending.address,
+            hello.level,
+            reply.code or "accepted",
+        )
         if not connection.send(encode_reply(reply)):
-            self._dismiss(pending, "the reply to its hello could not be sent")
+            self._close_pending(pending, "the reply to its hello could not be sent")
         elif not reply.ok or hello.purpose == "probe":
             pending.answered = True
-            if not reply.ok and reply.code not in PASSING:
+            if not reply.ok and reply.code not in TRANSIENT_CODES:
                 self._context.report(
-                    f"connection of {hello.name} from {pending.address} refused: {reply.text}",
+                    f"rejected the connection from {hello.name} at {pending.address}: {reply.text}",
                     f"{hello.name} {reply.code}",
                 )
         elif hello.purpose == "raft":
             del self._pending[pending]
             self._link(connection, hello.name)
         elif connection.queued_bytes:
-            self._dismiss(pending, "the reply to its hello could not be sent")
+            self._close_pending(pending, "the reply to its hello could not be sent")
         else:
             del self._pending[pending]
             self._callbacks.on_snapshot_request(connection.detach(), hello)
@@ -308,13 +315,13 @@ class IncomingLinks:
             connection.fail(str(error))
             return
         if self._peek is None:
-            self._hand_on(name, connection, message)
+            self._deliver(name, connection, message)
         else:
             self._held.append((name, connection, message))
             self.held_bytes += len(payload)
             self._peek(name, message)
 
-    def _hand_on(self, name: str, connection: Connection, message: Message) -> None:
+    def _deliver(self, name: str, connection: Connection, message: Message) -> None:
         try:
             self._callbacks.on_message(name, message)
         except WireError as error:

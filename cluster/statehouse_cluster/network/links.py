@@ -1,49 +1,42 @@
-"""Connects a node with its peers: it dials each to send, and accepts one of each to receive.
+"""A node's peer links: one dialed connection per peer for sending, one accepted for receiving.
 
-All of it runs on the raft thread, inside `Poller.poll` and `tick`. Nothing blocks, and no input
-raises into the loop: a connection that misbehaves is closed and reported. `send` never calls back.
-Frames of one connection arrive in order or not at all. Across connections of a peer there is no
-order, but an older one is closed before the first frame of a newer one is handed on. It must not
-know Raft: messages pass through as network/wire.py describes them.
+Everything runs on the Raft thread, inside `Poller.poll` and `tick`. Nothing blocks, and bad input
+never raises into the loop: the offending connection is closed and logged. `send` never invokes a
+callback. Frames on one connection arrive in order or not at all. There is no ordering across a
+peer's connections, but the old one is closed before the first frame of the new one is delivered.
+The message format is defined in wire.py.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+import socket
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Final, Protocol
 
+from statehouse_cluster.interfaces import Certificates
 from statehouse_cluster.network.addresses import Resolver
-from statehouse_cluster.network.incoming import IncomingCallbacks, IncomingLinks
+from statehouse_cluster.network.handshake import Hello, HelloReply
+from statehouse_cluster.network.incoming import IncomingCallbacks, IncomingLinks, Peek
 from statehouse_cluster.network.outgoing import LinkContext, OutgoingCallbacks, OutgoingLink
-from statehouse_cluster.network.poller import BackgroundJobs
-from statehouse_cluster.network.probe import Inquiries
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Mapping
-    from random import Random
-    from typing import Final
-
-    from statehouse_cluster.interfaces import Certificates
-    from statehouse_cluster.network.handshake import Hello, HelloReply
-    from statehouse_cluster.network.incoming import Peek
-    from statehouse_cluster.network.poller import Poller
-
+from statehouse_cluster.network.poller import BackgroundJobs, Poller
+from statehouse_cluster.network.probe import BackgroundProber
 
 REPORTS_MAX: Final = 60
-"""Lines about peers in one minute; more are counted, so that noise cannot fill a disk."""
+"""Maximum log lines about peers per minute. The rest are only counted, to protect the disk."""
 
 REPEAT_S: Final = 600.0
-"""How long a line is not repeated."""
+"""How long duplicates of a log line are suppressed."""
 
 _KEYS_MAX: Final = 256
 
 
 class LinkCallbacks(OutgoingCallbacks, IncomingCallbacks, Protocol):
-    """What the owner of the links answers, on the raft thread and without blocking."""
+    """The callbacks of `PeerLinks`. They run on the Raft thread and must not block."""
 
 
 class PeerLinks:
-    """The links of one node. `me` is what it says of itself; purpose and target are filled in."""
+    """All peer links of a node. `me` is its hello; purpose and target are set per connection."""
 
     def __init__(
         self,
@@ -62,20 +55,20 @@ class PeerLinks:
             jobs=self._jobs,
             clock=clock,
             random=random,
-            report=Reports(report, clock),
+            report=RateLimitedReport(report, clock),
             certificates=certificates,
         )
         self._callbacks = callbacks
-        self._withdrawals = 0
-        """How many withdrawals of authorities the accepted connections have been checked for."""
+        self._ca_removals = 0
+        """The value of `Certificates.ca_removals` when incoming connections were last checked."""
         self._resolver = Resolver(self._jobs)
-        self._inquiries = Inquiries(self._jobs, certificates)
-        self._incoming = IncomingLinks(self._context, callbacks, self._hurry)
+        self._prober = BackgroundProber(self._jobs, certificates)
+        self._incoming = IncomingLinks(self._context, callbacks, self._reset_backoff)
         self._outgoing: dict[str, OutgoingLink] = {}
 
     @property
     def me(self) -> Hello:
-        """What new connections say of this node."""
+        """The hello that new connections send."""
         return self._context.me
 
     @me.setter
@@ -89,18 +82,18 @@ class PeerLinks:
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is connecting to nobody, so that `tick` has little to do."""
+        """Whether all outgoing links are connected, so that `tick` is not urgent."""
         return all(link.is_connected for link in self._outgoing.values())
 
     def serve(self, listener: socket.socket) -> None:
-        """Accepts peers from a socket of `open_listener`, which stays the caller's to close."""
+        """Accept peers on a socket from `open_listener`, which the caller still owns."""
         self._incoming.serve(listener)
 
     def dial(self, name: str, address: str, uuid: str = "") -> None:
-        """Keeps a link to a peer from now on; nothing changes if it has this one already.
+        """Maintain an outgoing link to a peer. Does nothing if the same link already exists.
 
-        A peer that answers with another name, or with another uuid unless that is empty, is
-        refused by this node: `on_refused` tells.
+        If the peer answers with another name, or with another UUID (unless `uuid` is empty), this
+        node rejects it and calls `on_rejected`.
         """
         link = self._outgoing.get(name)
         if link is not None:
@@ -112,102 +105,104 @@ class PeerLinks:
         )
 
     def drop(self, name: str) -> None:
-        """Ends both links with a peer and stops dialing; no callback is made."""
+        """Close both links with a peer and stop dialing it, without invoking callbacks."""
         link = self._outgoing.pop(name, None)
         if link is not None:
             link.close()
         self._incoming.drop(name)
 
-    def hang_up(self, name: str) -> None:
-        """Ends a peer's connection to this node; the peer dials again. No callback is made."""
+    def disconnect(self, name: str) -> None:
+        """Close a peer's incoming connection, so that it redials. Invokes no callback."""
         self._incoming.drop(name)
 
     def send(self, name: str, message: Mapping[str, object]) -> bool:
-        """Sends or queues a message; False, and nothing is sent, if not connected or no room.
+        """Send or queue a message. Return False if the peer is disconnected or its queue is full.
 
-        WireError if the message is none of network/wire.py's: an error of the caller.
+        Raises:
+            WireError: The message does not match a schema in wire.py, which is a bug in the caller.
         """
         link = self._outgoing.get(name)
         return link is not None and link.send(message)
 
-    def inquire(self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]) -> None:
-        """Asks the node at an address who it is; a later poll calls `done` with the reply, or with
-        the reason why there is none."""
-        self._inquiries.ask(address, hello, done)
+    def send_probe(
+        self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]
+    ) -> None:
+        """Probe the node at an address. A later poll calls `done` with the reply or an error."""
+        self._prober.submit(address, hello, done)
 
     def is_full(self, name: str) -> bool:
-        """Whether a peer has its whole window still to read."""
+        """Return whether the send queue for a peer is full."""
         link = self._outgoing.get(name)
         return link is not None and link.is_full
 
     def hold(self, peek: Peek) -> None:
-        """Holds what peers send until `release`; `peek` sees each message as it arrives."""
+        """Hold incoming messages until `release`, passing each to `peek` as it arrives."""
         self._incoming.hold(peek)
 
     def release(self) -> None:
-        """Hands on the messages that were held, in order."""
+        """Deliver the held messages in order."""
         self._incoming.release()
 
     @property
     def held_bytes(self) -> int:
-        """The size of the messages that are held."""
+        """The total size of the held messages."""
         return self._incoming.held_bytes
 
     def tick(self) -> None:
-        """Runs the timers; call it on the raft thread, about every 10 ms."""
+        """Run the timers. Call this on the Raft thread about every 10 ms."""
         now = self._context.clock()
         certificates = self._context.certificates
-        if certificates is not None and certificates.withdrawals != self._withdrawals:
-            self._withdrawals = certificates.withdrawals
-            # Peers whose certificates still count connect again at once.
-            self._incoming.hang_up_all()
+        if certificates is not None and certificates.ca_removals != self._ca_removals:
+            self._ca_removals = certificates.ca_removals
+            # Peers whose certificates are still trusted reconnect immediately.
+            self._incoming.disconnect_all()
         for link in list(self._outgoing.values()):
-            # A callback may have dropped it in this very round.
+            # A callback earlier in this loop may have dropped the link.
             if self._outgoing.get(link.name) is link:
                 link.tick(now)
         self._incoming.tick(now)
 
     def close(self) -> None:
-        """Ends everything; no callback is made. Nothing may be called after it."""
+        """Close all links without invoking callbacks. The object is unusable afterwards."""
         for link in self._outgoing.values():
             link.close()
         self._outgoing.clear()
         self._incoming.close()
         self._jobs.close()
 
-    def _hurry(self, name: str) -> None:
+    def _reset_backoff(self, name: str) -> None:
         link = self._outgoing.get(name)
         if link is not None:
-            link.hurry()
+            link.reset_backoff()
 
 
-class Reports:
-    """Passes lines on: each key once in REPEAT_S, REPORTS_MAX in a minute; counts the others."""
+class RateLimitedReport:
+    """Logs each key at most once per REPEAT_S, and at most REPORTS_MAX lines per minute."""
 
     def __init__(self, report: Callable[[str], None], clock: Callable[[], float]) -> None:
         self._report = report
         self._clock = clock
-        self._minute_began = clock()
-        self._passed = 0
-        self._left_out = 0
+        self._minute_start = clock()
+        self._logged = 0
+        self._suppressed = 0
         self._reported_at: dict[str, float] = {}
-        """By key, the oldest first."""
+        """When each key was last logged, oldest first."""
 
     def __call__(self, text: str, key: str = "") -> None:
         now = self._clock()
-        if now - self._minute_began >= 60.0:
-            self._minute_began, self._passed = now, 0
+        if now - self._minute_start >= 60.0:
+            self._minute_start, self._logged = now, 0
         key = key or text
         is_repeated = now - self._reported_at.get(key, float("-inf")) < REPEAT_S
-        if is_repeated or self._passed >= REPORTS_MAX:
-            self._left_out += 1
+        if is_repeated or self._logged >= REPORTS_MAX:
+            self._suppressed += 1
             return
-        self._passed += 1
+        self._logged += 1
         self._reported_at.pop(key, None)
         self._reported_at[key] = now
         if len(self._reported_at) > _KEYS_MAX:
             del self._reported_at[next(iter(self._reported_at))]
-        if self._left_out:
-            text += f" ({self._left_out} more lines about peers were left out)"
-            self._left_out = 0
+        if self._suppressed:
+            text += f" ({self._suppressed} more lines about peers were suppressed)"
+            self._suppressed = 0
         self._report(text)

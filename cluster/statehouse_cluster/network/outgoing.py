@@ -1,108 +1,103 @@
-"""Dials one peer, says hello, sends messages, and dials again when the link ends.
+"""An outgoing link: dials a peer, performs the handshake, sends messages, and redials on failure.
 
-Nothing but the reply to the hello is ever received on it. Its phases: waiting (for the next try),
-resolving, connecting, shaking hands (with TLS only), hello sent, connected. It must not know what
-messages mean.
+The only thing ever received on it is the reply to the hello. Its phases are: waiting (backoff),
+resolving, connecting, TLS handshake (if enabled), hello sent, connected.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from random import Random
+from typing import Final, Protocol
 
 import msgspec
 
-from statehouse_cluster.network.addresses import AddressError, parse
+from statehouse_cluster.interfaces import Certificates
+from statehouse_cluster.network.addresses import AddressError, Endpoint, Resolver, parse
 from statehouse_cluster.network.connection import Connection, is_connected_to_itself, set_options
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
-    PASSING,
+    TRANSIENT_CODES,
+    Hello,
+    HelloReply,
     decode_reply,
     encode_hello,
     verify,
 )
-from statehouse_cluster.network.poller import WRITE
-from statehouse_cluster.network.tls import Handshake, TlsError
+from statehouse_cluster.network.poller import WRITE, BackgroundJobs, Poller
+from statehouse_cluster.network.tls import Handshake, Tls, TlsError
 from statehouse_cluster.network.wire import WireError, encode
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from random import Random
-    from typing import Final
-
-    from statehouse_cluster.interfaces import Certificates
-    from statehouse_cluster.network.addresses import Endpoint, Resolver
-    from statehouse_cluster.network.handshake import Hello, HelloReply
-    from statehouse_cluster.network.poller import BackgroundJobs, Poller
-    from statehouse_cluster.network.tls import Tls
-
+_log = logging.getLogger("statehouse.cluster.network")
 
 DIAL_TIMEOUT_S: Final = 1.0
 HELLO_TIMEOUT_S: Final = 2.0
 UNACKNOWLEDGED_TIMEOUT_S: Final = 5.0
-"""How long the other machine may leave what was sent without an answer. The kernel's own patience
-would keep a link silent for a minute after a cut of the network has healed."""
+"""TCP_USER_TIMEOUT: how long sent data may remain unacknowledged. Without it, retransmission
+backoff would stall a link for up to a minute after a network partition has healed."""
 
 BACKOFF_MIN_S: Final = 0.05
 BACKOFF_MAX_S: Final = 1.0
-REFUSED_BACKOFF_MAX_S: Final = 30.0
-"""A peer that refuses this node will hardly change its mind within a second."""
+REJECTED_BACKOFF_MAX_S: Final = 30.0
+"""Backoff limit after a non-transient rejection, which is unlikely to clear soon."""
 _BACKOFF_DOUBLINGS_MAX: Final = 10
-_PASSING_TRIES: Final = 8
-"""After how many tries a refusal is reported that normally passes."""
+_TRANSIENT_ATTEMPTS: Final = 8
+"""Number of failed attempts after which a transient rejection is logged."""
 
 
 class OutgoingCallbacks(Protocol):
-    """What a link calls, always from within a poll or tick, never from a send."""
+    """Callbacks of outgoing links, invoked from a poll or tick but never from a send."""
 
     def on_connected(self, name: str) -> None:
-        """The peer took our hello: messages can be sent."""
+        """The peer accepted the hello, so messages can be sent."""
 
     def on_disconnected(self, name: str) -> None:
-        """A link that was connected has ended; it is being dialed again."""
+        """A connected link has closed and is being redialed."""
 
-    def on_refused(self, name: str, reply: HelloReply) -> None:
-        """The peer refused this node, or another node answered; it is tried again later."""
+    def on_rejected(self, name: str, reply: HelloReply) -> None:
+        """The peer rejected this node, or the wrong node answered. The link retries later."""
 
 
 class Report(Protocol):
-    """Takes a line for the log. Lines with one `key` say the same, by default those of one text."""
+    """Receives a log line. Lines with the same `key` (by default the text) are duplicates."""
 
     def __call__(self, text: str, key: str = "") -> None: ...
 
 
 @dataclass
 class LinkContext:
-    """What all links of a node share; `me` is replaced when the node joins a cluster."""
+    """State shared by all links of a node. `me` is replaced when the node joins a cluster."""
 
     me: Hello
     poller: Poller
     jobs: BackgroundJobs
     clock: Callable[[], float]
-    """Seconds, monotonic."""
+    """Monotonic time in seconds."""
     random: Random
     report: Report
     certificates: Certificates | None
-    """None: nothing is encrypted."""
+    """None disables TLS."""
 
 
 class _Phase(Enum):
     WAITING = "waiting"
     RESOLVING = "resolving"
     CONNECTING = "connecting"
-    SHAKING_HANDS = "shaking hands"
+    TLS_HANDSHAKE = "TLS handshake"
     HELLO_SENT = "hello sent"
     CONNECTED = "connected"
     CLOSED = "closed"
 
 
 class OutgoingLink:
-    """One peer's dialed link; starts to dial at once and keeps on until `close`."""
+    """The link to one peer. It dials on the first tick and keeps redialing until `close`."""
 
     def __init__(
         self,
@@ -116,7 +111,7 @@ class OutgoingLink:
         self.name = name
         self.address = address
         self.uuid = uuid
-        """What the peer must be; empty: not checked."""
+        """The peer's expected UUID; empty matches any."""
         self._context = context
         self._resolver = resolver
         self._callbacks = callbacks
@@ -136,46 +131,47 @@ class OutgoingLink:
 
     @property
     def is_full(self) -> bool:
-        """Whether the peer has the whole window still to read."""
+        """Whether the send queue is full."""
         return self._connection is not None and self._connection.is_full
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that wait to be written."""
+        """The size of the send queue."""
         return 0 if self._connection is None else self._connection.queued_bytes
 
     def send(self, message: Mapping[str, object]) -> bool:
-        """Sends a message; False when not connected or the window has no room for it."""
+        """Send a message. Return False if not connected or the send queue has no space for it."""
         connection = self._connection
         if connection is None or self._phase is not _Phase.CONNECTED or connection.is_full:
             return False
         return connection.send(encode(message))
 
     def tick(self, now: float) -> None:
-        """Begins the next try, or gives up one that takes too long."""
+        """Start the next attempt, or abort one that has timed out."""
         if now < self._deadline:
             return
         if self._phase is _Phase.WAITING:
             self._start()
         elif self._phase is _Phase.CONNECTING:
-            self._retry("no answer to dialing")
-        elif self._phase in (_Phase.SHAKING_HANDS, _Phase.HELLO_SENT):
-            self._retry("no answer to the hello")
+            self._retry("connect timed out")
+        elif self._phase in (_Phase.TLS_HANDSHAKE, _Phase.HELLO_SENT):
+            self._retry("handshake timed out")
 
-    def hurry(self) -> None:
-        """Ends the rest before the next try: the peer is there again."""
+    def reset_backoff(self) -> None:
+        """Redial on the next tick, because the peer is known to be up again."""
         self._failures = 0
         if self._phase is _Phase.WAITING:
             self._deadline = self._context.clock()
 
     def close(self) -> None:
-        """Ends the link; no callback is made."""
+        """Close the link without invoking callbacks."""
         self._drop_socket()
         self._phase = _Phase.CLOSED
 
     def _start(self) -> None:
         self._attempt += 1
         attempt = self._attempt
+        _log.debug("dialing %s at %s (attempt %d)", self.name, self.address, attempt)
         try:
             address = parse(self.address)
         except AddressError as error:
@@ -184,7 +180,7 @@ class OutgoingLink:
         self._phase = _Phase.RESOLVING
 
         def resolved(endpoints: list[Endpoint], reason: str) -> None:
-            # The link may have been closed or have begun anew meanwhile.
+            # The link may have been closed, or started another attempt, during the lookup.
             if self._phase is _Phase.RESOLVING and self._attempt == attempt:
                 if endpoints:
                     self._connect(endpoints[attempt % len(endpoints)])
@@ -199,9 +195,9 @@ class OutgoingLink:
             dialing = socket.socket(endpoint.family, socket.SOCK_STREAM)
             dialing.setblocking(False)
             set_options(dialing)
-            dialing.setsockopt(
-                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(UNACKNOWLEDGED_TIMEOUT_S * 1000)
-            )
+            if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only.
+                timeout_ms = int(UNACKNOWLEDGED_TIMEOUT_S * 1000)
+                dialing.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
             result = dialing.connect_ex(endpoint.sockaddr)
         except OSError as error:
             if dialing is not None:
@@ -224,15 +220,15 @@ class OutgoingLink:
         error = dialed.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error or is_connected_to_itself(dialed):
             dialed.close()
-            self._retry(os.strerror(error) if error else "nobody listens there")
+            self._retry(os.strerror(error) if error else "nothing is listening on that port")
             return
         self._deadline = self._context.clock() + HELLO_TIMEOUT_S
         certificates = self._context.certificates
         if certificates is None:
-            self._say_hello(dialed, None)
+            self._send_hello(dialed, None)
             return
-        self._phase = _Phase.SHAKING_HANDS
-        self._handshake = Handshake(dialed, certificates, HELLO_TIMEOUT_S, accepts=False)
+        self._phase = _Phase.TLS_HANDSHAKE
+        self._handshake = Handshake(dialed, certificates, HELLO_TIMEOUT_S, server_side=False)
         done = partial(self._on_handshake, self._handshake, dialed)
         try:
             self._context.jobs.run("peer-handshake", self._handshake.run, done)
@@ -243,20 +239,21 @@ class OutgoingLink:
 
     def _on_handshake(self, handshake: Handshake, dialed: socket.socket, tls: Tls | str) -> None:
         if self._handshake is not handshake:
-            return  # It was given up meanwhile.
+            return  # The attempt was aborted during the handshake.
         try:
             if isinstance(tls, str):
                 self._retry(tls)
             elif tls.node != self.name:
-                self._retry(f"its certificate is that of node {tls.node}")
+                self._retry(f"the peer has the certificate of node {tls.node}")
             else:
+                _log.debug("TLS handshake with %s at %s completed", tls.peer, self.address)
                 self._handshake = None
                 dialed.setblocking(False)
-                self._say_hello(dialed, tls)
+                self._send_hello(dialed, tls)
         except TlsError as error:
             self._retry(str(error))
 
-    def _say_hello(self, dialed: socket.socket, tls: Tls | None) -> None:
+    def _send_hello(self, dialed: socket.socket, tls: Tls | None) -> None:
         self._connection = Connection(
             dialed,
             self._context.poller,
@@ -271,7 +268,7 @@ class OutgoingLink:
 
     def _on_payload(self, payload: bytes) -> None:
         if self._phase is not _Phase.HELLO_SENT:
-            self._retry("it sent on a link that is ours to send on")
+            self._retry("the peer sent data on a send-only link")
             return
         try:
             reply = decode_reply(payload)
@@ -281,27 +278,34 @@ class OutgoingLink:
         reply = verify(reply, self.name, self.uuid, self._context.me.cluster_id)
         if not reply.ok:
             self._retry(reply.text, reply.code)
-            self._callbacks.on_refused(self.name, reply)
+            self._callbacks.on_rejected(self.name, reply)
             return
+        _log.debug(
+            "%s accepted the hello (%s, feature level %d)", self.name, reply.state, reply.level
+        )
         self._phase = _Phase.CONNECTED
         self._failures = 0
         self._last_reason = ""
         self._callbacks.on_connected(self.name)
 
     def _retry(self, reason: str, code: str = "") -> None:
-        """Waits for the next try; reports a new reason. `code` is that of a refusal."""
+        """Schedule the next attempt and log the reason if it is new. `code` is a rejection code."""
         was_connected = self._phase is _Phase.CONNECTED
         self._drop_socket()
         backoff_s = BACKOFF_MIN_S * 2 ** min(self._failures, _BACKOFF_DOUBLINGS_MAX)
-        backoff_max_s = REFUSED_BACKOFF_MAX_S if code and code not in PASSING else BACKOFF_MAX_S
+        backoff_max_s = (
+            REJECTED_BACKOFF_MAX_S if code and code not in TRANSIENT_CODES else BACKOFF_MAX_S
+        )
         self._failures += 1
         self._phase = _Phase.WAITING
         jitter = self._context.random.uniform(0.5, 1.0)
-        self._deadline = self._context.clock() + min(backoff_s, backoff_max_s) * jitter
-        passes = code in PASSING and self._failures < _PASSING_TRIES
-        if reason != self._last_reason and not passes:
+        delay_s = min(backoff_s, backoff_max_s) * jitter
+        self._deadline = self._context.clock() + delay_s
+        _log.debug("link to %s failed: %s; retrying in %.2f s", self.name, reason, delay_s)
+        is_transient = code in TRANSIENT_CODES and self._failures < _TRANSIENT_ATTEMPTS
+        if reason != self._last_reason and not is_transient:
             self._last_reason = reason
-            self._context.report(f"link to {self.name} at {self.address}: {reason}; trying again")
+            self._context.report(f"link to {self.name} at {self.address}: {reason}; retrying")
         if was_connected:
             self._callbacks.on_disconnected(self.name)
 

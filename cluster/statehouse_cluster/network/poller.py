@@ -1,157 +1,135 @@
-"""Watches the file descriptors of the raft thread, and wakes it from other threads.
+"""The event loop primitives of the Raft thread, on top of `selectors`.
 
-One `Poller` belongs to one thread; only `Wakeup.set` may be called from others. Events that epoll
-returns together are one batch. If a callback removes or replaces another one of its batch, that one
-is not called for the old event, even if the kernel has given its number to a new file. Polling is
-level-triggered: unread bytes cause another event. It must not know what a descriptor is for.
+A `Poller` belongs to one thread; other threads may only call `Wakeup.set` and
+`BackgroundJobs.deliver`. Polling is level-triggered. If a callback removes or replaces another
+subscription that has an event in the same batch, that stale event is dropped, even if the
+descriptor number has been reused.
 """
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import os
-import select
+import selectors
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import Final, TypeVar
 
-if TYPE_CHECKING:
-    from typing import Final
-
-
-READ: Final = 1
-WRITE: Final = 2
-ERROR: Final = 4
-"""The other side is gone or the descriptor failed; reported without a subscription."""
+READ: Final = selectors.EVENT_READ
+WRITE: Final = selectors.EVENT_WRITE
 
 _T = TypeVar("_T")
 
 EventCallback = Callable[[int, int], None]
-"""Called with the descriptor and a mask of READ, WRITE and ERROR."""
-
-_GONE: Final = (errno.EBADF, errno.ENOENT, errno.EPERM)
-
-
-class _Registration:
-    """Compared by identity: a second subscription of a descriptor is another registration."""
-
-    __slots__ = ("callback", "mask")
-
-    def __init__(self, callback: EventCallback, mask: int) -> None:
-        self.callback = callback
-        self.mask = mask
+"""Called with the descriptor and a mask of READ and WRITE. A descriptor that has failed or was
+closed by the peer is reported as ready for everything that it is subscribed to."""
 
 
 class Poller:
-    """A set of watched descriptors; an exception of a callback leaves through `poll`."""
+    """Dispatches readiness events to callbacks. Their exceptions propagate from `poll`."""
 
     def __init__(self) -> None:
-        self._epoll = select.epoll()
-        self._registered: dict[int, _Registration] = {}
+        self._selector = selectors.DefaultSelector()
+        self._handlers: dict[int, Callable[[int], None]] = {}
+        """Each subscription gets a new object, so that stale events can be detected by identity."""
 
     def subscribe(self, descriptor: int, callback: EventCallback, mask: int) -> None:
-        """Watches a descriptor; replaces an earlier subscription of the same number."""
-        try:
-            self._epoll.register(descriptor, _epoll_mask(mask))
-        except FileExistsError:
-            self._epoll.modify(descriptor, _epoll_mask(mask))
-        self._registered[descriptor] = _Registration(callback, mask)
+        """Watch a descriptor, replacing any earlier subscription for the same number."""
+        self.unsubscribe(descriptor)
+        handler = partial(callback, descriptor)
+        self._selector.register(descriptor, mask, handler)
+        self._handlers[descriptor] = handler
 
     def modify(self, descriptor: int, mask: int) -> None:
-        """Changes what a subscribed descriptor is watched for; KeyError if it is not subscribed."""
-        registration = self._registered[descriptor]
-        if registration.mask != mask:
-            self._epoll.modify(descriptor, _epoll_mask(mask))
-            registration.mask = mask
+        """Change the events to watch for. Raises KeyError if the descriptor is not subscribed."""
+        self._selector.modify(descriptor, mask, self._handlers[descriptor])
 
     def unsubscribe(self, descriptor: int) -> None:
-        """Ends watching a descriptor; nothing if it is not watched. Call it before closing."""
-        if self._registered.pop(descriptor, None) is None:
-            return
-        try:
-            self._epoll.unregister(descriptor)
-        except OSError as error:
-            if error.errno not in _GONE:
-                raise
+        """Stop watching a descriptor, if it is watched. Call this before closing it."""
+        if self._handlers.pop(descriptor, None) is not None:
+            self._selector.unregister(descriptor)
 
     def poll(self, timeout_s: float) -> None:
-        """Waits for events, at most timeout_s seconds, and calls back for one batch of them."""
-        events = self._epoll.poll(max(0.0, timeout_s))
-        batch = [
-            (descriptor, mask, self._registered.get(descriptor)) for descriptor, mask in events
-        ]
-        for descriptor, mask, registration in batch:
-            if registration is not None and self._registered.get(descriptor) is registration:
-                registration.callback(descriptor, _mask(mask))
+        """Wait up to `timeout_s` seconds for events, and dispatch one batch of them."""
+        for key, mask in self._selector.select(timeout_s):
+            handler = self._handlers.get(key.fd)
+            if handler is not None and handler is key.data:
+                handler(mask)
 
     def close(self) -> None:
-        """Ends all watching; the descriptors stay open."""
-        self._registered.clear()
-        self._epoll.close()
+        """Stop watching all descriptors, without closing them."""
+        self._handlers.clear()
+        self._selector.close()
 
 
 class WaitGate:
-    """A poller that runs a callback before each wait, and waits no longer than that says."""
+    """Wraps a poller to run a hook before each wait. The hook can shorten the timeout."""
 
     def __init__(self, poller: Poller) -> None:
         self._poller = poller
         self.before_wait: Callable[[], float] = lambda: float("inf")
-        """Runs before each wait; returns the seconds until there is work."""
+        """Runs before each wait, and returns the number of seconds until there is work to do."""
 
     def poll(self, timeout_s: float) -> None:
-        """As `Poller.poll`."""
+        """See `Poller.poll`."""
         self._poller.poll(min(timeout_s, self.before_wait()))
 
 
 class Wakeup:
-    """Wakes the thread that polls. Several calls of `set` before it looks cause one callback."""
+    """Wakes the polling thread through a self-pipe. Pending `set` calls cause a single callback."""
 
     def __init__(self, poller: Poller, on_wake: Callable[[], None]) -> None:
         self._poller = poller
         self._on_wake = on_wake
-        self._descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._reader, self._writer = os.pipe()
+        os.set_blocking(self._reader, False)
+        os.set_blocking(self._writer, False)
         self._lock = threading.Lock()
         self._closed = False
-        poller.subscribe(self._descriptor, self._on_event, READ)
+        self._pending = False
+        """Whether the pipe contains its one byte."""
+        poller.subscribe(self._reader, self._on_event, READ)
 
     def set(self) -> None:
-        """Lets the next poll call `on_wake`; from any thread. Does nothing once closed."""
-        # The lock keeps a late caller from writing to a number that another file has by then. A
-        # full counter wakes the thread, too.
-        with self._lock, contextlib.suppress(BlockingIOError):
-            if not self._closed:
-                os.eventfd_write(self._descriptor, 1)
+        """Make the next poll call `on_wake`. Thread-safe, and does nothing after `close`."""
+        # The lock also keeps a late caller from writing to a descriptor that has been reused.
+        with self._lock:
+            if not self._closed and not self._pending:
+                os.write(self._writer, b"\0")
+                self._pending = True
 
     def close(self) -> None:
-        """Ends it; on the thread that polls. A second call does nothing."""
+        """Close the pipe. Call this on the polling thread. Idempotent."""
         with self._lock:
             if self._closed:
                 return
             self._closed = True
-            self._poller.unsubscribe(self._descriptor)
-            os.close(self._descriptor)
+            self._poller.unsubscribe(self._reader)
+            os.close(self._reader)
+            os.close(self._writer)
 
     def _on_event(self, descriptor: int, _mask: int) -> None:
-        # Reset before the call, so that a `set` during the call wakes the thread again.
-        os.eventfd_read(descriptor)
+        # Reset first, so that a `set` during the callback wakes the thread again.
+        with self._lock:
+            os.read(descriptor, 1)
+            self._pending = False
         self._on_wake()
 
 
 class BackgroundJobs:
-    """Runs what blocks on threads of their own; the thread that polls gets the results."""
+    """Runs each blocking job on its own thread, and delivers the result to the polling thread."""
 
     def __init__(self, poller: Poller) -> None:
         self._results: deque[Callable[[], None]] = deque()
         self._wakeup = Wakeup(poller, self._deliver)
 
     def run(self, name: str, job: Callable[[], _T], done: Callable[[_T], None]) -> None:
-        """Runs `job` on a thread of this name; a later poll calls `done` with what it returns.
+        """Run `job` on a new thread with this name. A later poll calls `done` with its result.
 
-        RuntimeError if there are too many threads.
+        Raises:
+            RuntimeError: The thread could not be started.
         """
 
         def work() -> None:
@@ -160,12 +138,12 @@ class BackgroundJobs:
         threading.Thread(target=work, name=name, daemon=True).start()
 
     def deliver(self, call: Callable[[], None]) -> None:
-        """Lets a later poll call this; from any thread."""
+        """Make a later poll run `call`. Thread-safe."""
         self._results.append(call)
         self._wakeup.set()
 
     def close(self) -> None:
-        """Ends it; results that are under way are dropped."""
+        """Stop delivering results. Those of running jobs are dropped."""
         self._wakeup.close()
         self._results.clear()
 
@@ -174,20 +152,21 @@ class BackgroundJobs:
             self._results.popleft()()
 
 
-def offload(wakeup: Wakeup, work: Callable[[], None], attend: Callable[[], bool]) -> None:
-    """Runs `work` on a thread of its own; returns, or raises, as it does.
+def offload(wakeup: Wakeup, work: Callable[[], None], serve: Callable[[], bool]) -> None:
+    """Run `work` to completion on a new thread, and propagate its exception.
 
-    Meanwhile this thread calls `attend`, which polls; once that returns False, it only waits.
+    Meanwhile the calling thread repeatedly calls `serve`, which should poll. Once that returns
+    False, the calling thread just waits.
     """
-    ended: Future[None] = Future()
+    finished: Future[None] = Future()
 
     def run() -> None:
         try:
             work()
         except BaseException as error:
-            ended.set_exception(error)
+            finished.set_exception(error)
         else:
-            ended.set_result(None)
+            finished.set_result(None)
         wakeup.set()
 
     try:
@@ -196,21 +175,9 @@ def offload(wakeup: Wakeup, work: Callable[[], None], attend: Callable[[], bool]
         work()
         return
     try:
-        while not ended.done() and attend():
+        while not finished.done() and serve():
             pass
     finally:
         # `work` uses files that the caller may close next.
-        wait([ended])
-    ended.result()
-
-
-def _epoll_mask(mask: int) -> int:
-    return (select.EPOLLIN if mask & READ else 0) | (select.EPOLLOUT if mask & WRITE else 0)
-
-
-def _mask(epoll_mask: int) -> int:
-    return (
-        (READ if epoll_mask & select.EPOLLIN else 0)
-        | (WRITE if epoll_mask & select.EPOLLOUT else 0)
-        | (ERROR if epoll_mask & (select.EPOLLERR | select.EPOLLHUP) else 0)
-    )
+        wait([finished])
+    finished.result()

@@ -1,8 +1,8 @@
-"""Encrypts connections between nodes by TLS 1.3, and names the node at the other side.
+"""Mutual TLS 1.3 between nodes: encrypts a connection and identifies the peer.
 
-The bytes pass through memory, so whoever has a socket reads and writes it as without TLS. A
-handshake takes a millisecond or more of processor time, and as long as the other side likes: it has
-a thread of its own.
+TLS runs over memory BIOs, so the owner of a socket reads and writes it as it would without TLS. A
+handshake costs a millisecond or more of CPU time and lasts as long as the peer makes it, so it runs
+on its own thread.
 """
 
 from __future__ import annotations
@@ -12,38 +12,35 @@ import socket
 import ssl
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
+from statehouse_cluster.interfaces import Certificates, Revocations
 from statehouse_cluster.network.cert_identity import names_in
-
-if TYPE_CHECKING:
-    from statehouse_cluster.interfaces import Certificates, Revocations
-
 
 _RECEIVE_BYTES: Final = 64 * 1024
 _LINGER_S: Final = 0.5
 _NODE: Final = "node/"
 
-_FAULTS: Final = {
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is refused",
-    "HTTP_REQUEST": "it does not speak TLS",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "it refuses the certificate of this node",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that the certificate of this node has expired",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
-    "TLSV1_ALERT_UNKNOWN_CA": "it does not know the authority of this node's certificate",
-    "UNSUPPORTED_PROTOCOL": "it does not speak TLS 1.3",
-    "WRONG_VERSION_NUMBER": "it does not speak TLS",
+_ERROR_MESSAGES: Final = {
+    "CERTIFICATE_VERIFY_FAILED": "the peer's certificate failed verification",
+    "HTTP_REQUEST": "the peer does not use TLS",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the peer rejected this node's certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate has expired",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the peer requires a certificate",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "the peer does not support TLS 1.3",
+    "TLSV1_ALERT_UNKNOWN_CA": "the peer does not trust the CA of this node's certificate",
+    "UNSUPPORTED_PROTOCOL": "the peer does not support TLS 1.3",
+    "WRONG_VERSION_NUMBER": "the peer does not use TLS",
 }
 
 
 class TlsError(ConnectionError):
-    """The other side is not who it must be, or speaks something else; the text says what."""
+    """The peer failed authentication or violated the TLS protocol."""
 
 
 class Stream(Protocol):
-    """A blocking connection: a socket, or one with TLS."""
+    """A blocking connection: a plain socket or a `TlsStream`."""
 
     def sendall(self, data: bytes, /) -> None: ...
     def recv(self, size_bytes: int, /) -> bytes: ...
@@ -52,31 +49,33 @@ class Stream(Protocol):
 
 
 class Tls:
-    """The encryption of one connection; it never sees a socket."""
+    """The TLS state of one connection. Performs no I/O."""
 
-    def __init__(self, certificates: Certificates, *, accepts: bool) -> None:
+    def __init__(self, certificates: Certificates, *, server_side: bool) -> None:
         self._certificates = certificates
-        context = certificates.context(accepts=accepts)
+        context = certificates.context(server_side=server_side)
         self._received, self._unsent = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._received, self._unsent, server_side=accepts)
+        self._object = context.wrap_bio(self._received, self._unsent, server_side=server_side)
         self.peer = ""
-        """Whose certificate the other side has, after the handshake: "node/n1" or "user/ada"."""
+        """After the handshake, the owner of the peer's certificate: "node/n1" or "user/ada"."""
         self._serial = ""
-        self._began_s = 0
-        self._passed: Revocations | None = None
-        """Those that were looked at last, and let the other side pass."""
+        self._not_before_s = 0
+        self._checked: Revocations | None = None
+        """The revocations against which the peer was last successfully checked."""
 
     @property
     def node(self) -> str:
-        """The name of the node at the other side; TlsError if it is none."""
+        """The peer's node name. Raises TlsError if the peer is not a node."""
         if not self.peer.startswith(_NODE):
-            raise TlsError(f"its certificate is that of {self.peer or 'nobody'}, not of a node")
+            raise TlsError(
+                f"the peer's certificate belongs to {self.peer or 'an unknown owner'}, not a node"
+            )
         return self.peer.removeprefix(_NODE)
 
-    def shake_hands(self, data: bytes) -> bool:
-        """Takes what was received; returns whether the handshake is done. Raises TlsError.
+    def feed_handshake(self, data: bytes) -> bool:
+        """Process received handshake data, and return whether the handshake is complete.
 
-        Whatever it returns or raises, `take_unsent` has something for the other side.
+        Send the result of `take_unsent` afterwards, even if this raised TlsError.
         """
         self._received.write(data)
         try:
@@ -84,51 +83,56 @@ class Tls:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise TlsError(_explained(error)) from None
-        facts: dict[str, Any] = self._object.getpeercert() or {}
-        self.peer = self._certificates.owner_of(names_in(facts))
-        self._serial = str(facts.get("serialNumber", "")).lower().lstrip("0")
-        self._began_s = ssl.cert_time_to_seconds(facts["notBefore"]) if facts else 0
-        self._check_ban()
+            raise TlsError(_describe(error)) from None
+        certificate: dict[str, Any] = self._object.getpeercert() or {}
+        self.peer = self._certificates.owner_of(names_in(certificate))
+        self._serial = str(certificate.get("serialNumber", "")).lower().lstrip("0")
+        self._not_before_s = (
+            ssl.cert_time_to_seconds(certificate["notBefore"]) if certificate else 0
+        )
+        self._check_revocation()
         return True
 
     def take_unsent(self) -> bytes:
-        """What is to be sent to the other side."""
+        """Return and clear the bytes that must be sent to the peer."""
         return self._unsent.read()
 
     def encrypt(self, data: bytes) -> bytes:
-        """What to send for these bytes. Raises TlsError."""
-        self._check_ban()
+        """Return the ciphertext to send. Raises TlsError."""
+        self._check_revocation()
         rest = memoryview(data)
         while rest:
             rest = rest[self._object.write(rest) :]
         return self._unsent.read()
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
-        """The bytes that are whole with what was received now. Raises TlsError."""
-        self._check_ban()
+        """Process received ciphertext and return all available plaintext. Raises TlsError."""
+        self._check_revocation()
         self._received.write(data)
         parts = []
         try:
             while part := self._object.read(_RECEIVE_BYTES):
                 parts.append(part)
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
-            pass  # The end shows at the socket.
+            pass  # The caller detects the end of the stream on the socket.
         except ssl.SSLError as error:
-            raise TlsError(_explained(error)) from None
+            raise TlsError(_describe(error)) from None
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def _check_ban(self) -> None:
-        bans = self._certificates.bans
-        if bans is self._passed:
+    def _check_revocation(self) -> None:
+        revocations = self._certificates.revocations
+        if revocations is self._checked:
             return
-        if self._serial in bans.serials or self._began_s < bans.began_before_s.get(self.peer, 0):
-            raise TlsError(f"its certificate, number {self._serial}, is banned")
-        self._passed = bans
+        if (
+            self._serial in revocations.serials
+            or self._not_before_s < revocations.issued_before_s.get(self.peer, 0)
+        ):
+            raise TlsError(f"the peer's certificate (serial {self._serial}) is revoked")
+        self._checked = revocations
 
 
 class TlsStream:
-    """A blocking socket with TLS; the handshake is done."""
+    """A blocking socket whose TLS handshake is complete."""
 
     def __init__(self, connected: socket.socket, tls: Tls) -> None:
         self._socket = connected
@@ -136,11 +140,11 @@ class TlsStream:
         self.settimeout, self.close = connected.settimeout, connected.close
 
     def sendall(self, data: bytes, /) -> None:
-        """As that of a socket."""
+        """Like `socket.sendall`."""
         self._socket.sendall(self._tls.encrypt(data))
 
     def recv(self, size_bytes: int, /) -> bytes:
-        """As that of a socket, but it may return more than `size_bytes`."""
+        """Like `socket.recv`, but may return more than `size_bytes`."""
         data = self._tls.decrypt(b"")
         while not data:
             received = self._socket.recv(size_bytes)
@@ -151,7 +155,7 @@ class TlsStream:
 
 
 class Handshake:
-    """A handshake on the thread that calls `run`; it has the socket until that returns."""
+    """A cancellable TLS handshake. It owns the socket until `run` returns."""
 
     def __init__(
         self,
@@ -159,90 +163,93 @@ class Handshake:
         certificates: Certificates,
         timeout_s: float,
         *,
-        accepts: bool,
+        server_side: bool,
     ) -> None:
         self._socket = connected
         self._certificates = certificates
         self._timeout_s = timeout_s
-        self._accepts = accepts
+        self._server_side = server_side
         self._lock = threading.Lock()
-        self._is_over = self._is_cancelled = False
+        self._is_finished = self._is_cancelled = False
 
     def run(self) -> Tls | str:
-        """The connection's encryption, or why there is none; blocks for `timeout_s` at most."""
+        """Perform the handshake, blocking up to the timeout. Return the session or an error."""
         result: Tls | str
         try:
-            result = shake_hands(
-                self._socket, self._certificates, self._timeout_s, accepts=self._accepts
+            result = perform_handshake(
+                self._socket, self._certificates, self._timeout_s, server_side=self._server_side
             )
         except OSError as error:
             result = str(error)
         with self._lock:
-            self._is_over = True
+            self._is_finished = True
             if self._is_cancelled:
                 self._socket.close()
         return result
 
     def cancel(self) -> None:
-        """Ends the handshake and closes the socket; from any thread."""
+        """Abort the handshake and close the socket. Thread-safe."""
         with self._lock:
             self._is_cancelled = True
-            if self._is_over:
+            if self._is_finished:
                 self._socket.close()
                 return
             try:
-                # The thread may be about to use its number, so it closes the socket itself.
+                # The other thread may be about to use the descriptor, so let it do the closing.
                 self._socket.shutdown(socket.SHUT_RDWR)
             except OSError:
-                return  # It is not connected any more.
+                return  # Already disconnected.
 
 
-def shake_hands(
-    connected: socket.socket, certificates: Certificates, timeout_s: float, *, accepts: bool
+def perform_handshake(
+    connected: socket.socket, certificates: Certificates, timeout_s: float, *, server_side: bool
 ) -> Tls:
-    """Agrees with the other side on encryption; blocks. Raises TlsError, TimeoutError or OSError.
+    """Perform a blocking TLS handshake. Raises TlsError, TimeoutError or another OSError.
 
-    The socket has a time-out afterwards.
+    Leaves a timeout set on the socket.
     """
     deadline = time.monotonic() + timeout_s
-    tls = Tls(certificates, accepts=accepts)
+    tls = Tls(certificates, server_side=server_side)
     connected.settimeout(timeout_s)
     data = b""
     while True:
         try:
-            is_done = tls.shake_hands(data)
+            is_done = tls.feed_handshake(data)
         except TlsError:
-            _say_why(connected, tls.take_unsent())
+            _send_alert(connected, tls.take_unsent())
             raise
         connected.sendall(tls.take_unsent())
         if is_done:
             return tls
-        left_s = deadline - time.monotonic()
-        if left_s <= 0:
-            raise TimeoutError("the TLS handshake took too long")
-        connected.settimeout(left_s)
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
+            raise TimeoutError("the TLS handshake timed out")
+        connected.settimeout(remaining_s)
         data = connected.recv(_RECEIVE_BYTES)
         if not data:
-            raise TlsError("it ended the TLS handshake; does it run without the setting `secure`?")
+            raise TlsError(
+                "the peer closed the connection during the TLS handshake; is it running without "
+                "--certs-dir?"
+            )
 
 
-def _say_why(connected: socket.socket, alert: bytes) -> None:
-    """Sends an alert, and waits until the other side has seen it: a reset would destroy it."""
+def _send_alert(connected: socket.socket, alert: bytes) -> None:
+    """Send an alert and wait for the peer to disconnect, because a TCP reset could discard it."""
     with contextlib.suppress(OSError):
         connected.sendall(alert)
         connected.shutdown(socket.SHUT_WR)
         connected.settimeout(_LINGER_S)
-        # Even a peer that never stops sending gets no more time.
-        give_up_at = time.monotonic() + _LINGER_S
-        while connected.recv(_RECEIVE_BYTES) and time.monotonic() < give_up_at:
+        # The deadline also bounds a peer that never stops sending.
+        deadline = time.monotonic() + _LINGER_S
+        while connected.recv(_RECEIVE_BYTES) and time.monotonic() < deadline:
             pass
 
 
-def _explained(error: ssl.SSLError) -> str:
-    fault = _FAULTS.get(error.reason or "", "")
+def _describe(error: ssl.SSLError) -> str:
+    message = _ERROR_MESSAGES.get(error.reason or "", "")
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"{fault}: {error.verify_message}; if it is a node of this cluster, copy the present "
-            "files of `secure` to both"
+            f"{message}: {error.verify_message}; if it is a node of this cluster, copy the current "
+            "certificate files to both nodes"
         )
-    return fault or f"TLS failed: {error.reason or error}"
+    return message or f"TLS failed: {error.reason or error}"

@@ -1,10 +1,10 @@
-"""Encodes and decodes what peers send: frames, and Raft messages of a fixed schema; pure.
+"""The peer wire format: frames, and Raft messages with fixed schemas. No I/O.
 
-A frame is u32 length, u32 CRC-32 of the payload, payload; all numbers are big-endian. A message is
-one byte of kind, the sender's term, then the fields of its kind. Each message has exactly one
-encoding: `decode` refuses every other, with `WireError` only. Messages are dictionaries in the
-words of pysyncobj, which makes and reads them. This module knows no socket, and one rule of Raft:
-the entries of one message follow each other. The handshake is in network/handshake.py.
+A frame is a u32 length, a u32 CRC-32 of the payload, and the payload; all integers are big-endian.
+A message is a one-byte kind, the sender's term, and the fields of that kind. Each message has
+exactly one encoding, and `decode` rejects anything else with `WireError`. Messages are dictionaries
+with pysyncobj's keys. The only Raft rule enforced here is that the entries in a message are
+consecutive. The handshake is defined in handshake.py.
 """
 
 from __future__ import annotations
@@ -12,18 +12,14 @@ from __future__ import annotations
 import re
 import struct
 import zlib
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any, Final
-
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Bytes of one frame's payload."""
+"""Maximum size of a frame's payload."""
 
 SNAPSHOT_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}", re.ASCII)
-"""Index, term and a random part. Receivers name a folder after it, so no other text passes."""
+"""Index, term and a random suffix. Strictly validated, because it becomes a directory name."""
 
 _FRAME: Final = struct.Struct("!II")
 _APPEND: Final = struct.Struct("!BQQQQBQQI")
@@ -34,13 +30,13 @@ _APPEND_FIELD_COUNT: Final = 8
 _U64_MAX: Final = 2**64 - 1
 
 WireEntry = tuple[bytes, int, int]
-"""Payload, index and term: pysyncobj's order."""
+"""Payload, index and term, in pysyncobj's order."""
 
 
 class WireError(Exception):
-    """The bytes are no frame or message of this protocol, or no honest peer sends the message.
+    """A malformed frame or message, or one that no correct peer would send.
 
-    It ends the connection, never the node.
+    It closes the connection but never stops the node.
     """
 
 
@@ -49,13 +45,13 @@ class _Schema(NamedTuple):
     type: str
     layout: struct.Struct
     fields: tuple[str, ...]
-    """After kind and x_term, in order; those in `flags` are one byte, the others u64."""
+    """The fields after the kind and x_term. Those in `flags` are one byte, the others u64."""
     flags: frozenset[str]
     has_snapshot_id: bool
 
 
 def _schema(number: int, type_: str, *fields: str, snapshot_id: bool = False) -> _Schema:
-    """A field named "flag:x" is the boolean x."""
+    """Build a schema. "flag:x" declares a boolean field named x."""
     layout = "".join("B" if field.startswith("flag:") else "Q" for field in fields)
     return _Schema(
         number=number,
@@ -91,17 +87,17 @@ _BY_NUMBER: Final = {schema.number: schema for schema in SCHEMAS}
 
 
 def encode(message: Mapping[str, Any]) -> bytes:
-    """The payload of a message; WireError if a field is missing, unknown or out of its range."""
+    """Encode a message. Raises WireError if a field is missing, unknown or out of range."""
     try:
         if message["type"] == _APPEND_TYPE:
             return _encode_append(message)
         return _encode_plain(_BY_TYPE[message["type"]], message)
     except (KeyError, TypeError, ValueError, struct.error) as error:
-        raise WireError(f"a message cannot be sent: {error!r}") from error
+        raise WireError(f"cannot encode a message: {error!r}") from error
 
 
 def decode(payload: bytes) -> dict[str, object]:
-    """The message in a payload; WireError for anything `encode` would not have made."""
+    """Decode a message. Raises WireError for anything that `encode` would not produce."""
     if not payload:
         raise WireError("an empty message")
     try:
@@ -116,30 +112,30 @@ def decode(payload: bytes) -> dict[str, object]:
 
 
 def frame(payload: bytes) -> bytes:
-    """The frame around a payload; WireError if the payload is over FRAME_BYTES_MAX."""
+    """Wrap a payload in a frame. Raises WireError if it exceeds FRAME_BYTES_MAX."""
     if len(payload) > FRAME_BYTES_MAX:
-        raise WireError(f"a payload of {len(payload)} bytes is over {FRAME_BYTES_MAX=}")
+        raise WireError(f"a payload of {len(payload)} bytes exceeds the limit of {FRAME_BYTES_MAX}")
     return _FRAME.pack(len(payload), zlib.crc32(payload)) + payload
 
 
 class FrameReader:
-    """Turns a stream of bytes into payloads; holds at most one unfinished frame.
+    """Splits a byte stream into payloads, buffering at most one incomplete frame.
 
-    After a WireError the stream has no known place any more: the connection must be closed.
+    After a WireError the frame boundaries are lost, so the connection must be closed.
     """
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
-        """The largest payload accepted; the owner may raise it once it knows its peer."""
+        """The maximum payload size. The owner may raise it after admitting the peer."""
         self._buffer = bytearray()
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes of the unfinished frame; 0 between frames."""
+        """The size of the incomplete frame; 0 between frames."""
         return len(self._buffer)
 
     def feed(self, data: bytes | memoryview) -> list[bytes]:
-        """The payloads completed by `data`; WireError for an oversized or damaged frame."""
+        """Return the payloads that `data` completes. Raises WireError for an invalid frame."""
         buffer = self._buffer
         buffer += data
         payloads = []
@@ -147,7 +143,7 @@ class FrameReader:
         while len(buffer) - start >= _FRAME.size:
             size, checksum = _FRAME.unpack_from(buffer, start)
             if size > self.bytes_max:
-                raise WireError(f"a frame of {size} bytes is over the limit of {self.bytes_max}")
+                raise WireError(f"a frame of {size} bytes exceeds the limit of {self.bytes_max}")
             end = start + _FRAME.size + size
             if len(buffer) < end:
                 break
@@ -187,10 +183,10 @@ def _decode_plain(schema: _Schema, payload: bytes) -> dict[str, object]:
     if schema.has_snapshot_id:
         snapshot_id = tail.decode()
         if SNAPSHOT_ID.fullmatch(snapshot_id) is None:
-            raise _malformed("that is no snapshot id")
+            raise _malformed("invalid snapshot ID")
         message["snapshot_id"] = snapshot_id
     elif tail:
-        raise _malformed("bytes after the end")
+        raise _malformed("trailing bytes")
     return message
 
 
@@ -199,7 +195,7 @@ def _encode_append(message: Mapping[str, Any]) -> bytes:
         raise _malformed("unknown fields")
     previous_index, previous_term = message["prevLogIdx"], message["prevLogTerm"]
     if (previous_index is None) != (previous_term is None):
-        raise _malformed("half of a previous entry")
+        raise _malformed("only one of prevLogIdx and prevLogTerm is set")
     entries: Sequence[WireEntry] = message["entries"]
     parts = [
         _APPEND.pack(
@@ -228,9 +224,9 @@ def _decode_append(payload: bytes) -> dict[str, object]:
         _APPEND.unpack_from(payload)
     )
     if has_previous not in (0, 1):
-        raise _malformed("the mark of a previous entry is neither 0 nor 1")
+        raise _malformed("the previous-entry flag is neither 0 nor 1")
     if not has_previous and (index or previous_term):
-        raise _malformed("an unmarked previous entry")
+        raise _malformed("a previous entry is given but its flag is not set")
     previous_index = index if has_previous else None
     return {
         "type": _APPEND_TYPE,
@@ -247,34 +243,34 @@ def _decode_append(payload: bytes) -> dict[str, object]:
 def _decode_entries(
     payload: bytes, count: int, index_before: int | None, term_before: int
 ) -> list[WireEntry]:
-    place = _APPEND.size
-    if count * _ENTRY.size > len(payload) - place:
-        raise _malformed("more entries announced than sent")
+    offset = _APPEND.size
+    if count * _ENTRY.size > len(payload) - offset:
+        raise _malformed("the entry count exceeds the payload")
     entries = []
     for _ in range(count):
-        size, index, term = _ENTRY.unpack_from(payload, place)
+        size, index, term = _ENTRY.unpack_from(payload, offset)
         _check_order(index_before, term_before, index, term)
-        place += _ENTRY.size
-        content = payload[place : place + size]
+        offset += _ENTRY.size
+        content = payload[offset : offset + size]
         if len(content) != size:
-            raise _malformed("an entry is cut short")
+            raise _malformed("truncated entry")
         entries.append((content, index, term))
-        place += size
+        offset += size
         index_before, term_before = index, term
-    if place != len(payload):
-        raise _malformed("bytes after the end")
+    if offset != len(payload):
+        raise _malformed("trailing bytes")
     return entries
 
 
 def _check_order(index_before: int | None, term_before: int, index: int, term: int) -> None:
-    """Entries need a previous one, and have no gaps or falling terms."""
+    """Require a previous entry, consecutive indexes and non-decreasing terms."""
     if index_before is None:
-        raise _malformed("entries without the one before them")
+        raise _malformed("entries without a previous entry")
     if index != index_before + 1:
-        raise _malformed("entries do not follow each other")
+        raise _malformed("entry indexes are not consecutive")
     if term < term_before:
-        raise _malformed("the terms of entries go down")
+        raise _malformed("entry terms decrease")
 
 
-def _malformed(what: str) -> WireError:
-    return WireError(f"a message is malformed: {what}")
+def _malformed(reason: str) -> WireError:
+    return WireError(f"a message is malformed: {reason}")

@@ -97,7 +97,7 @@ class RaftLog(LibraryJournal):  # type: ignore[misc]  # pysyncobj has no types
         self.journal.flush()
 
     def compact(self, index: int) -> None:
-        self.journal.cut_to(index)
+        self.journal.compact_to(index)
         self._changes = [c for c in self._changes if c[0] >= self.first_index]
 
     def reset(self, index: int, term: int) -> None:

@@ -1541,7 +1541,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._compact(applied)
 
     def _compact(self, index: int) -> None:
-        if self.log.journal.can_cut_to(index):
+        if self.log.journal.can_compact_to(index):
             self.log.journal.run_long(self.machine.sync)
             self.log.compact(index)
             self._debug("compacted the log: it now starts at index %d", self.log.first_index)

@@ -134,7 +134,7 @@ def node_status(
 ) -> NodeStatus:
     """What a node says of itself."""
     head = store.head
-    certificate = None if certificates is None else certificates.facts()
+    certificate = None if certificates is None else certificates.info()
     return NodeStatus(
         name=status.name,
         node_uuid=status.uuid,
@@ -157,7 +157,7 @@ def node_status(
         expiry_fault=expiry_fault,
         origin=store.origin,
         certificate_issuer="" if certificate is None else certificate.issuer,
-        certificate_ends_at_us=0 if certificate is None else certificate.ends_at_s * 1_000_000,
+        certificate_ends_at_us=0 if certificate is None else certificate.expires_at_s * 1_000_000,
     )
 
 

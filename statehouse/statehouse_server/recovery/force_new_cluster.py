@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from statehouse_cluster import recovery
-from statehouse_cluster.disk.files import ASIDE_SUFFIX, RealFiles
+from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles
 from statehouse_cluster.disk.identity import (
     IDENTITY_FILE,
     LAYOUT,
@@ -60,9 +60,9 @@ _OWN: Final = (
     LOCK_FILE,
     *LAYOUT,
     OWN_AUTHORITY,
-    IDENTITY_FILE + ASIDE_SUFFIX,
-    recovery.NOTE_FILE,
-    recovery.NOTE_FILE + ASIDE_SUFFIX,
+    IDENTITY_FILE + TEMP_SUFFIX,
+    recovery.MARKER_FILE,
+    recovery.MARKER_FILE + TEMP_SUFFIX,
 )
 """All that a process can leave that was killed while it filled a directory."""
 
@@ -133,7 +133,7 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
         try:
             reply = probe(member.peer_address, hello, _PROBE_S, certificates)
         except ProbeError as failure:
-            if failure.is_there:
+            if failure.connected:
                 unclear.append(f"{member.name} at {failure}")
             continue
         if reply.uuid == member.uuid and reply.state == "member":
@@ -295,8 +295,8 @@ def _copy(
     shutil.copytree(source / "state", directory.state, dirs_exist_ok=True)
     if (source / OWN_AUTHORITY).exists():
         shutil.copytree(source / OWN_AUTHORITY, directory.path / OWN_AUTHORITY, dirs_exist_ok=True)
-    installing = recovery.InstallNote(directory.path, RealFiles())
-    note = recovery.InstallNote(source, RealFiles()).read()
+    installing = recovery.InstallMarker(directory.path, RealFiles())
+    note = recovery.InstallMarker(source, RealFiles()).read()
     if note is not None:
         installing.write(note)
     with (

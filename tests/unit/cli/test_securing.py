@@ -20,7 +20,7 @@ from statehouse._x509 import end_of
 from statehouse.cli import cert
 from statehouse.cli.main import cli
 from statehouse.errors import InvalidRequestError
-from statehouse_cluster.network.certificates import NodeCertificates, rehearse_handshake
+from statehouse_cluster.network.certificates import NodeCertificates, handshake_in_memory
 
 from statehouse import config
 
@@ -124,14 +124,20 @@ def test_an_authority_is_replaced_while_files_are_copied_in_any_order(secure, tm
     secure("new-ca")  # as after an interruption
     stages.append(_nodes(folder, tmp_path / "again"))
     old, both, again = stages
-    assert both["n1"].facts().issuer == again["n1"].facts().issuer != old["n1"].facts().issuer
+    assert both["n1"].info().issuer == again["n1"].info().issuer != old["n1"].info().issuer
     Authority(folder, datetime.now(UTC), 90).retire_old()
     new = _nodes(folder, tmp_path / "new")
     for before, after in ((old, both), (both, new), (again, new)):
-        rehearse_handshake(before["n1"].context(accepts=True), after["n2"].context(accepts=False))
-        rehearse_handshake(after["n1"].context(accepts=True), before["n2"].context(accepts=False))
+        handshake_in_memory(
+            before["n1"].context(server_side=True), after["n2"].context(server_side=False)
+        )
+        handshake_in_memory(
+            after["n1"].context(server_side=True), before["n2"].context(server_side=False)
+        )
     with pytest.raises(ssl.SSLCertVerificationError):
-        rehearse_handshake(new["n1"].context(accepts=True), old["n2"].context(accepts=False))
+        handshake_in_memory(
+            new["n1"].context(server_side=True), old["n2"].context(server_side=False)
+        )
 
 
 def _nodes(folder, copy):

@@ -114,7 +114,7 @@ def test_reads_go_on_while_every_disk_writes(
 
     monkeypatch.setattr(RealFiles, "sync_data", sync_slowly)
     with ThreadPoolExecutor() as threads:
-        commit = threads.submit(leader.say, "x" * LONG_BYTES)
+        commit = threads.submit(leader.commit, "x" * LONG_BYTES)
         try:
             eventually(lambda: len(busy) == 3, what="three busy disks")
             before = leader.barrier()

@@ -1,38 +1,35 @@
-"""Journal and state machine are brought together at a start, or the node refuses to start."""
+"""Tests of reconciling the journal with the state machine at startup."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, Position
 from statehouse_cluster.raft.configuration import Configuration, decode_configuration
-from statehouse_cluster.recovery import DivergedError, InstallNote, bootstrap, reconcile
+from statehouse_cluster.recovery import DivergedError, InstallMarker, bootstrap, reconcile
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-FOUNDERS = Configuration((Member("n1", "u1", "p1", "c1"), Member("n2", "u2", "p2", "c2")))
+INITIAL = Configuration((Member("n1", "u1", "p1", "c1"), Member("n2", "u2", "p2", "c2")))
 
 
 class Machine:
-    """A state machine that knows only where it is."""
+    """A state machine that stores only its position and configuration."""
 
     def __init__(self) -> None:
-        self.at = Position(0, 0)
-        self.blob = b""
+        self.applied = Position(0, 0)
+        self.configuration = b""
 
     def position(self) -> Position:
-        return self.at
+        return self.applied
 
     def apply(
         self, entries: Sequence[object], position: Position, configuration: bytes | None
     ) -> list[object]:
         assert list(entries) == []
-        self.at, self.blob = position, configuration or self.blob
+        self.applied, self.configuration = position, configuration or self.configuration
         return []
 
 
@@ -42,8 +39,8 @@ def journal(tmp_path: Path) -> Journal:
 
 
 @pytest.fixture
-def note(tmp_path: Path) -> InstallNote:
-    return InstallNote(tmp_path, RealFiles())
+def marker(tmp_path: Path) -> InstallMarker:
+    return InstallMarker(tmp_path, RealFiles())
 
 
 def fill(journal: Journal, last: int) -> None:
@@ -52,87 +49,87 @@ def fill(journal: Journal, last: int) -> None:
     journal.flush()
 
 
-def test_a_founder_begins_at_entry_one_with_the_configuration(
-    journal: Journal, note: InstallNote
+def test_initial_member_starts_at_index_one_with_configuration(
+    journal: Journal, marker: InstallMarker
 ) -> None:
     machine = Machine()
-    bootstrap(journal, machine, FOUNDERS)
+    bootstrap(journal, machine, INITIAL)
     assert (journal.first_index, journal.last_index) == (1, 1)
-    assert machine.at == Position(1, 0)
-    assert decode_configuration(machine.blob) == FOUNDERS
-    reconcile(journal, machine.at, note, print)
+    assert machine.applied == Position(1, 0)
+    assert decode_configuration(machine.configuration) == INITIAL
+    reconcile(journal, machine.applied, marker, print)
 
 
-def test_a_joiner_begins_at_entry_zero_and_knows_nobody(journal: Journal) -> None:
+def test_joining_node_starts_at_index_zero_without_configuration(journal: Journal) -> None:
     machine = Machine()
     bootstrap(journal, machine, Configuration())
-    assert (journal.first_index, machine.at, machine.blob) == (0, Position(0, 0), b"")
+    assert (journal.first_index, machine.applied, machine.configuration) == (0, Position(0, 0), b"")
 
 
-def test_a_founder_that_stopped_between_journal_and_state_founds_again(
-    journal: Journal, note: InstallNote
-) -> None:
-    bootstrap(journal, Machine(), FOUNDERS)
+def test_interrupted_bootstrap_is_repeated(journal: Journal, marker: InstallMarker) -> None:
+    bootstrap(journal, Machine(), INITIAL)
     fill(journal, 5)
-    forgot = Machine()
-    bootstrap(journal, forgot, FOUNDERS)
-    assert forgot.at == Position(1, 0)
+    empty = Machine()
+    bootstrap(journal, empty, INITIAL)
+    assert empty.applied == Position(1, 0)
     assert journal.last_index == 5
-    reconcile(journal, forgot.at, note, print)
+    reconcile(journal, empty.applied, marker, print)
 
 
-def test_a_state_that_was_lost_behind_a_cut_journal_is_refused(
-    journal: Journal, note: InstallNote
+def test_lost_state_with_compacted_journal_is_rejected(
+    journal: Journal, marker: InstallMarker
 ) -> None:
     journal.reset(10, 2)
     lost = Machine()
-    bootstrap(journal, lost, FOUNDERS)
-    with pytest.raises(DivergedError, match="holds entries 10 to 10"):
-        reconcile(journal, lost.at, note, print)
+    bootstrap(journal, lost, INITIAL)
+    with pytest.raises(DivergedError, match="entries 10 to 10"):
+        reconcile(journal, lost.applied, marker, print)
 
 
-def test_a_state_ahead_of_the_journal_is_refused(journal: Journal, note: InstallNote) -> None:
+def test_state_ahead_of_journal_is_rejected(journal: Journal, marker: InstallMarker) -> None:
     fill(journal, 3)
     with pytest.raises(DivergedError, match="applied entry 7 of term 1"):
-        reconcile(journal, Position(7, 1), note, print)
+        reconcile(journal, Position(7, 1), marker, print)
 
 
-def test_a_state_of_another_history_is_refused(journal: Journal, note: InstallNote) -> None:
+def test_state_with_different_term_is_rejected(journal: Journal, marker: InstallMarker) -> None:
     fill(journal, 3)
     with pytest.raises(DivergedError, match="applied entry 2 of term 9"):
-        reconcile(journal, Position(2, 9), note, print)
+        reconcile(journal, Position(2, 9), marker, print)
 
 
-def test_an_interrupted_install_is_finished(journal: Journal, note: InstallNote) -> None:
+def test_interrupted_snapshot_install_is_completed(journal: Journal, marker: InstallMarker) -> None:
     fill(journal, 3)
-    note.write(Position(40, 2))
+    marker.write(Position(40, 2))
     lines: list[str] = []
-    reconcile(journal, Position(40, 2), note, lines.append)
+    reconcile(journal, Position(40, 2), marker, lines.append)
     assert (journal.first_index, journal.last_index) == (40, 40)
-    assert "finishing the install" in lines[0]
-    assert note.read() is None
+    assert "completing the installation" in lines[0]
+    assert marker.read() is None
 
 
-def test_an_install_that_never_began_leaves_the_journal_alone(
-    journal: Journal, note: InstallNote
+def test_marker_without_install_leaves_journal_unchanged(
+    journal: Journal, marker: InstallMarker
 ) -> None:
     fill(journal, 3)
-    note.write(Position(40, 2))
-    reconcile(journal, Position(2, 1), note, print)
+    marker.write(Position(40, 2))
+    reconcile(journal, Position(2, 1), marker, print)
     assert journal.last_index == 3
-    assert note.read() is None
+    assert marker.read() is None
 
 
-def test_a_note_of_another_install_excuses_nothing(journal: Journal, note: InstallNote) -> None:
+def test_marker_for_another_snapshot_does_not_excuse_divergence(
+    journal: Journal, marker: InstallMarker
+) -> None:
     fill(journal, 3)
-    note.write(Position(40, 2))
+    marker.write(Position(40, 2))
     with pytest.raises(DivergedError):
-        reconcile(journal, Position(50, 2), note, print)
+        reconcile(journal, Position(50, 2), marker, print)
 
 
-def test_a_damaged_note_is_refused_by_name(
-    journal: Journal, note: InstallNote, tmp_path: Path
+def test_corrupt_marker_error_names_the_file(
+    journal: Journal, marker: InstallMarker, tmp_path: Path
 ) -> None:
     (tmp_path / "installing.json").write_bytes(b"{")
     with pytest.raises(DivergedError, match=r"installing\.json cannot be read"):
-        reconcile(journal, Position(0, 0), note, print)
+        reconcile(journal, Position(0, 0), marker, print)

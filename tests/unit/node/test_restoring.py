@@ -145,7 +145,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
         with pytest.raises(KeyboardInterrupt):
             restore(backup, new, **PLACE)
     assert not new.exists()
-    with pytest.raises(IdentityError, match="give that command again"):
+    with pytest.raises(IdentityError, match="run it again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
     head = restore(backup, killed, **PLACE).head
     assert head.commit_ts == 4

@@ -1,4 +1,4 @@
-"""The cache of entries holds what was used last, and no more than it may."""
+"""Tests of the bounded LRU entry cache."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from statehouse_cluster.disk.entries import EntryCache, LogEntry
 
 
 def entry(index: int, payload: bytes = b"x" * 744) -> LogEntry:
-    """One that counts for a thousand bytes, payload and objects."""
+    """Return an entry that occupies 1,000 bytes of the cache, including overhead."""
     return LogEntry(payload, index, 1)
 
 
-def test_what_was_not_used_for_longest_goes_first():
+def test_evicts_least_recently_used():
     cache = EntryCache(3000)
     for index in (1, 2, 3):
         cache.put(entry(index))
@@ -20,7 +20,7 @@ def test_what_was_not_used_for_longest_goes_first():
     assert cache._bytes == 3000
 
 
-def test_an_entry_put_again_takes_the_place_of_the_former():
+def test_put_replaces_entry_with_same_index():
     cache = EntryCache(3000)
     for payload in (b"", b"old", b"new"):
         cache.put(entry(1, payload))
@@ -28,7 +28,7 @@ def test_an_entry_put_again_takes_the_place_of_the_former():
     assert cache._bytes == 256 + 3
 
 
-def test_an_entry_larger_than_the_cache_is_not_kept():
+def test_entry_larger_than_cache_is_not_kept():
     cache = EntryCache(2000)
     cache.put(entry(1))
     cache.put(entry(2, bytes(5000)))
@@ -36,7 +36,7 @@ def test_an_entry_larger_than_the_cache_is_not_kept():
     assert cache._bytes == 0
 
 
-def test_only_entries_within_the_range_are_kept():
+def test_keep_evicts_entries_outside_range():
     cache = EntryCache(10_000)
     for index in range(1, 9):
         cache.put(entry(index))

@@ -1,4 +1,4 @@
-"""The contract of a disk, held by the real one and by the simulated one alike."""
+"""Contract tests of `Files`, run against both the real and the simulated file system."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ import os
 from pathlib import Path
 
 import pytest
-from statehouse_cluster.disk.files import Files, RealFiles, read_whole, write_durably
+from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_durably
 
 from tests.simulation.files import SimulatedFiles
 
 
 @pytest.fixture(params=["real", "simulated"])
 def disk(request, tmp_path) -> tuple[Files, Path]:
-    """A disk and an empty directory on it."""
+    """A file system and an empty directory on it."""
     if request.param == "real":
         return RealFiles(), tmp_path
     return SimulatedFiles(Path("/disk")), Path("/disk")
 
 
-def test_what_was_written_is_read(disk):
+def test_write_then_read(disk):
     files, root = disk
     handle = files.create(root / "a")
     files.write(handle, 0, b"hello world")
@@ -30,10 +30,10 @@ def test_what_was_written_is_read(disk):
     assert files.read(handle, 100, 5) == b""
     assert files.size(handle) == 11
     files.close(handle)
-    assert read_whole(files, root / "a") == b"hello there"
+    assert read_file(files, root / "a") == b"hello there"
 
 
-def test_a_write_past_the_end_leaves_zeros_before_it(disk):
+def test_write_past_end_fills_with_zeros(disk):
     files, root = disk
     handle = files.create(root / "a")
     files.write(handle, 3, b"x")
@@ -41,7 +41,7 @@ def test_a_write_past_the_end_leaves_zeros_before_it(disk):
     files.close(handle)
 
 
-def test_truncation_cuts_the_end_off(disk):
+def test_truncate(disk):
     files, root = disk
     handle = files.create(root / "a")
     files.write(handle, 0, b"0123456789")
@@ -53,7 +53,7 @@ def test_truncation_cuts_the_end_off(disk):
     files.close(handle)
 
 
-def test_create_empties_a_file_that_is_there_and_open_does_not(disk):
+def test_create_truncates_existing_file_but_open_does_not(disk):
     files, root = disk
     write_durably(files, root / "a", b"something")
     handle = files.open(root / "a")
@@ -64,7 +64,7 @@ def test_create_empties_a_file_that_is_there_and_open_does_not(disk):
     files.close(handle)
 
 
-def test_a_file_that_is_not_there_cannot_be_opened_renamed_or_removed(disk):
+def test_missing_file_raises_file_not_found(disk):
     files, root = disk
     for attempt in (
         lambda: files.open(root / "none"),
@@ -78,7 +78,7 @@ def test_a_file_that_is_not_there_cannot_be_opened_renamed_or_removed(disk):
             attempt()
 
 
-def test_a_closed_handle_is_refused(disk):
+def test_closed_handle_is_rejected(disk):
     files, root = disk
     handle = files.create(root / "a")
     files.close(handle)
@@ -86,19 +86,19 @@ def test_a_closed_handle_is_refused(disk):
         files.read(handle, 0, 1)
 
 
-def test_names_are_listed_renamed_replaced_and_removed(disk):
+def test_list_rename_and_unlink(disk):
     files, root = disk
     for name in ("c", "a", "b"):
         write_durably(files, root / name, name.encode())
     assert files.list_directory(root) == ["a", "b", "c"]
     files.rename(root / "a", root / "c")
     assert files.list_directory(root) == ["b", "c"]
-    assert read_whole(files, root / "c") == b"a"
+    assert read_file(files, root / "c") == b"a"
     files.unlink(root / "b")
     assert files.list_directory(root) == ["c"]
 
 
-def test_directories_are_made_with_those_above_and_may_exist(disk):
+def test_make_directory_creates_parents_and_is_idempotent(disk):
     files, root = disk
     files.make_directory(root / "x" / "y")
     files.make_directory(root / "x" / "y")
@@ -108,15 +108,15 @@ def test_directories_are_made_with_those_above_and_may_exist(disk):
     assert files.list_directory(root / "x" / "y") == ["a"]
 
 
-def test_durable_writes_leave_nothing_aside(disk):
+def test_write_durably_leaves_no_temporary_file(disk):
     files, root = disk
     write_durably(files, root / "a", b"old")
     write_durably(files, root / "a", b"new")
     assert files.list_directory(root) == ["a"]
-    assert read_whole(files, root / "a") == b"new"
+    assert read_file(files, root / "a") == b"new"
 
 
-def test_short_writes_and_reads_of_the_system_are_carried_on(tmp_path, monkeypatch):
+def test_short_reads_and_writes_are_continued(tmp_path, monkeypatch):
     files = RealFiles()
     real_write, real_read = os.pwrite, os.pread
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: real_write(fd, bytes(data)[:3], at))
@@ -128,7 +128,7 @@ def test_short_writes_and_reads_of_the_system_are_carried_on(tmp_path, monkeypat
     files.close(handle)
 
 
-def test_an_error_of_the_real_disk_is_passed_on(tmp_path, monkeypatch):
+def test_os_error_propagates(tmp_path, monkeypatch):
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "full")
 

@@ -21,7 +21,7 @@ from statehouse_cluster.interfaces import Member
 
 
 class FailingFiles(RealFiles):
-    """Stops the node, as a crash would, before the given operation."""
+    """Simulates a crash before the given operation."""
 
     def __init__(self, operation):
         self.operation = operation
@@ -44,7 +44,7 @@ def directory(path):
     directory.close()
 
 
-OLD_IDENTITY = """{
+FORMAT_1_IDENTITY = """{
   "format_version": 1,
   "identity": {
     "name": "n1",
@@ -59,16 +59,16 @@ OLD_IDENTITY = """{
 """
 
 
-def test_what_a_later_release_adds_does_not_keep_this_one_from_starting(directory, path):
+def test_unknown_fields_from_newer_release_are_ignored(directory, path):
     stored = directory.identify("n1")
-    later = msgspec.json.encode({**msgspec.to_builtins(stored), "new": {"and": 1}, "more": []})
-    digest = hashlib.sha256(later).hexdigest()
-    whole = {"format_version": 2, "identity": msgspec.Raw(later), "sha256": digest}
-    (path / "identity.json").write_bytes(msgspec.json.encode(whole))
+    extended = msgspec.json.encode({**msgspec.to_builtins(stored), "new": {"and": 1}, "more": []})
+    digest = hashlib.sha256(extended).hexdigest()
+    original = {"format_version": 2, "identity": msgspec.Raw(extended), "sha256": digest}
+    (path / "identity.json").write_bytes(msgspec.json.encode(original))
     assert directory.identify("n1") == stored
 
 
-def test_a_new_directory_gets_a_random_uuid_once(directory):
+def test_new_directory_gets_random_uuid_once(directory):
     assert directory.load() is None
     identity = directory.identify("n1")
     assert directory.identify("n1") == directory.load() == identity
@@ -77,54 +77,54 @@ def test_a_new_directory_gets_a_random_uuid_once(directory):
     assert len(identity.uuid) == 32
 
 
-def test_what_is_stored_comes_back(directory):
+def test_store_and_load_round_trip(directory):
     members = (Member("n1", "u1", "h:1", "h:2"), Member("n2", "u2", "", ""))
     identity = Identity(name="n1", uuid="u1", cluster_id="c", bound_members=members, removed=True)
     directory.store(identity)
     assert directory.load() == identity
 
 
-def test_the_layout_is_there(directory, path):
+def test_open_creates_subdirectories(directory, path):
     parts = [directory.journal, directory.state, directory.incoming, directory.outgoing]
     assert all(part.is_dir() and part.parent == path for part in parts)
 
 
-def test_a_directory_of_another_node_is_refused(directory):
+def test_directory_of_another_node_is_rejected(directory):
     directory.identify("n1")
     with pytest.raises(IdentityError, match="belongs to node 'n1', not 'n2'"):
         directory.identify("n2")
 
 
-def load_or_refuse(directory):
+def load_or_reject(directory):
     try:
         return directory.load()
     except IdentityError:
-        return "refused"
+        return "rejected"
 
 
-def test_every_flipped_bit_is_refused_or_leaves_the_identity_as_it_was(directory, path):
+def test_bit_flip_is_rejected_or_harmless(directory, path):
     identity = directory.identify("n1")
     file = path / "identity.json"
-    whole = file.read_bytes()
-    for place in range(len(whole)):
+    original = file.read_bytes()
+    for offset in range(len(original)):
         for bit in (0, 3, 5):
-            changed = bytearray(whole)
-            changed[place] ^= 1 << bit
+            changed = bytearray(original)
+            changed[offset] ^= 1 << bit
             file.write_bytes(changed)
-            assert load_or_refuse(directory) in (identity, "refused")
+            assert load_or_reject(directory) in (identity, "rejected")
 
 
 @pytest.mark.parametrize(
     "content",
-    [b"", b"{", b"[]", b"null", b"\xff\xfe", b"[" * 5000, b'{"format_version": 1}'],
+    [b"", b"{", b"[]", b"null", b"\xff\xfe", b"[" * 5000, b'{"format_version": 2}'],
 )
-def test_damage_is_refused_and_names_the_file(directory, path, content):
+def test_corrupt_file_error_names_the_file(directory, path, content):
     (path / "identity.json").write_bytes(content)
     with pytest.raises(IdentityCorruptError, match=r"identity\.json: .*remove this member"):
         directory.load()
 
 
-def test_a_changed_field_with_the_old_checksum_is_damage(directory, path):
+def test_checksum_mismatch_is_corruption(directory, path):
     directory.identify("n1")
     stored = json.loads((path / "identity.json").read_bytes())
     stored["identity"]["uuid"] = "f" * 32
@@ -133,28 +133,30 @@ def test_a_changed_field_with_the_old_checksum_is_damage(directory, path):
         directory.load()
 
 
-def test_another_format_version_is_refused_in_words(directory, path):
+def test_newer_format_version_is_rejected(directory, path):
     (path / "identity.json").write_text('{"format_version": 3, "more": true}')
-    with pytest.raises(IdentityError, match="format version 3, this release reads 1 and 2"):
+    with pytest.raises(IdentityError, match="format version 3, but this release reads 2"):
         directory.load()
 
 
-def test_an_identity_of_release_0_1_0_is_read(directory, path):
-    (path / "identity.json").write_text(OLD_IDENTITY)
-    assert directory.identify("n1") == Identity(name="n1", uuid="f" * 32, begun=True)
+def test_format_1_is_rejected_untouched_and_names_the_converter(directory, path):
+    (path / "identity.json").write_text(FORMAT_1_IDENTITY)
+    with pytest.raises(IdentityError, match=r"format version 1.*commit 868b382c"):
+        directory.identify("n1")
+    assert (path / "identity.json").read_text() == FORMAT_1_IDENTITY
 
 
-def test_an_identity_that_is_gone_while_data_is_there_is_damage(directory, path):
+def test_missing_identity_with_data_is_corruption(directory, path):
     directory.identify("n1")
     (path / "identity.json").unlink()
     assert directory.load() is None
-    (directory.journal / "1.segment").write_bytes(b"promises")
+    (directory.journal / "1.segment").write_bytes(b"entries")
     with pytest.raises(IdentityCorruptError, match="is missing"):
         directory.identify("n1")
 
 
 @pytest.mark.parametrize("operation", ["create", "write", "sync", "rename", "sync_directory"])
-def test_a_crash_while_storing_leaves_the_old_or_the_new_identity(path, operation):
+def test_crash_during_store_leaves_old_or_new_identity(path, operation):
     before = DataDirectory.open(path)
     old = before.identify("n1")
     new = msgspec.structs.replace(old, cluster_id="c1")
@@ -167,13 +169,13 @@ def test_a_crash_while_storing_leaves_the_old_or_the_new_identity(path, operatio
     after.close()
 
 
-def test_a_second_use_of_the_directory_is_refused_in_words(directory, path):
+def test_second_open_is_rejected(directory, path):
     with pytest.raises(DirectoryInUseError, match=f"{path} is in use by process {os.getpid()}"):
         DataDirectory.open(path)
     directory.identify("n1")
 
 
-def test_what_another_user_made_is_no_damage(path, monkeypatch):
+def test_files_of_another_user_raise_permission_error(path, monkeypatch):
     DataDirectory.open(path).close()
     (path / "lost+found").mkdir()
     (path / "state/current.json").write_text("{}")
@@ -182,26 +184,26 @@ def test_what_another_user_made_is_no_damage(path, monkeypatch):
     DataDirectory.open(path).close()
     foreign.add("current.json")
     with pytest.raises(
-        DirectoryPermissionError, match=rf"current.json: give all .*`chown -R USER {path}`"
+        DirectoryPermissionError, match=rf"current.json: .* must own .*`chown -R USER {path}`"
     ):
         DataDirectory.open(path)
     foreign.clear()
     DataDirectory.open(path).close()
 
 
-def test_another_process_is_refused_too_and_the_lock_ends_with_its_holder(directory, path):
-    program = (
+def test_lock_excludes_other_processes_until_closed(directory, path):
+    script = (
         "import sys, pathlib\n"
         "from statehouse_cluster.disk.identity import DataDirectory, DirectoryInUseError\n"
         "try:\n"
         "    DataDirectory.open(pathlib.Path(sys.argv[1]))\n"
-        "except DirectoryInUseError as refusal:\n"
-        "    sys.exit(str(refusal))\n"
+        "except DirectoryInUseError as error:\n"
+        "    sys.exit(str(error))\n"
     )
-    run = [sys.executable, "-c", program, str(path)]
-    refused = subprocess.run(run, capture_output=True, text=True, timeout=30, check=False)
-    assert refused.returncode == 1
-    assert f"in use by process {os.getpid()}" in refused.stderr
+    run = [sys.executable, "-c", script, str(path)]
+    second = subprocess.run(run, capture_output=True, text=True, timeout=30, check=False)
+    assert second.returncode == 1
+    assert f"in use by process {os.getpid()}" in second.stderr
     directory.close()
     directory.close()
     assert subprocess.run(run, timeout=30, check=False).returncode == 0
@@ -209,13 +211,13 @@ def test_another_process_is_refused_too_and_the_lock_ends_with_its_holder(direct
 
 
 @pytest.mark.parametrize("name", ["n1", "a", "node-1.zone_b", "0", "x" * 63])
-def test_names_of_nodes(name):
+def test_valid_node_names(name):
     check_name(name)
     assert new_identity(name).name == name
 
 
 @pytest.mark.parametrize("name", ["", "-a", ".", "..", "a/b", "a b", "é", "x" * 64, "n1\n", "a=b"])
-def test_what_is_no_name_of_a_node_is_refused_before_anything_is_stored(directory, name):
-    with pytest.raises(ValueError, match="no node name"):
+def test_invalid_node_name_is_rejected_before_storing(directory, name):
+    with pytest.raises(ValueError, match="not a valid node name"):
         directory.identify(name)
     assert directory.load() is None

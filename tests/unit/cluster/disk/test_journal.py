@@ -1,11 +1,11 @@
-"""What the journal promises its caller, on a real disk and on the simulated one."""
+"""Tests of the journal's API, on the real and the simulated file system."""
 
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 from statehouse_cluster.disk.entries import LogEntry
@@ -15,14 +15,11 @@ from statehouse_cluster.disk.record import JournalFailedError
 
 from tests.simulation.files import SimulatedFiles
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 BASE = LogEntry(b"\x01", 0, 0)
 
 
-class Place:
-    """A directory on a disk, the journal in it, and what the journal reported."""
+class JournalDirectory:
+    """A journal directory, the journals opened in it, and their log lines."""
 
     def __init__(self, files: Files, directory: Path) -> None:
         self.files = files
@@ -47,19 +44,19 @@ class Place:
 
 
 @pytest.fixture(params=["real", "simulated"])
-def place(request, tmp_path) -> Iterator[Place]:
+def disk(request, tmp_path) -> Iterator[JournalDirectory]:
     if request.param == "simulated":
-        yield Place(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
+        yield JournalDirectory(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
         return
-    place = Place(RealFiles(), tmp_path / "journal")
-    yield place
-    for journal in place.opened:
+    disk = JournalDirectory(RealFiles(), tmp_path / "journal")
+    yield disk
+    for journal in disk.opened:
         journal.close()
 
 
 @pytest.fixture
-def simulated() -> Place:
-    return Place(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
+def simulated() -> JournalDirectory:
+    return JournalDirectory(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
 
 
 def entries(first: int, last: int, term: int = 1) -> list[LogEntry]:
@@ -72,7 +69,7 @@ def append(journal: Journal, *rows: LogEntry) -> None:
 
 
 def append_each(journal: Journal, *rows: LogEntry) -> None:
-    """Each with a flush of its own, so that segments fill up."""
+    """Flush after each entry, so that the journal rolls over to new segments."""
     for row in rows:
         journal.append(*row)
         journal.flush()
@@ -82,30 +79,30 @@ def content(journal: Journal) -> list[LogEntry]:
     return list(journal.view(journal.first_index, journal.last_index + 1))
 
 
-def test_a_new_journal_holds_the_base_and_no_vote(place):
-    journal = place.open()
+def test_new_journal_has_base_entry_and_no_vote(disk):
+    journal = disk.open()
     assert content(journal) == [BASE]
     assert (journal.first_index, journal.last_index) == (0, 0)
     assert (journal.term, journal.vote) == (0, None)
     assert (len(journal._segments), journal.dirty, journal.flush_count) == (1, False, 0)
-    assert place.reports == []
+    assert disk.reports == []
 
 
-def test_flushed_entries_are_there_again(place):
-    journal = place.open()
+def test_flushed_entries_survive_reopen(disk):
+    journal = disk.open()
     append(journal, *entries(1, 60))
     journal.flush()
     append(journal, *entries(61, 99, term=4))
     journal.flush()
     journal.close()
-    again = place.open()
-    assert content(again) == [BASE, *entries(1, 60), *entries(61, 99, term=4)]
-    assert [again.term_at(index) for index in (0, 1, 60, 61, 99)] == [0, 1, 1, 4, 4]
-    assert place.reports == []
+    reopened = disk.open()
+    assert content(reopened) == [BASE, *entries(1, 60), *entries(61, 99, term=4)]
+    assert [reopened.term_at(index) for index in (0, 1, 60, 61, 99)] == [0, 1, 1, 4, 4]
+    assert disk.reports == []
 
 
-def test_entries_that_were_not_flushed_can_be_read_but_do_not_last(place):
-    journal = place.open()
+def test_unflushed_entries_are_readable_but_not_durable(disk):
+    journal = disk.open()
     append(journal, *entries(1, 3))
     journal.flush()
     append(journal, *entries(4, 5))
@@ -113,10 +110,10 @@ def test_entries_that_were_not_flushed_can_be_read_but_do_not_last(place):
     assert content(journal) == [BASE, *entries(1, 5)]
     assert journal.term_at(5) == 1
     journal.close()
-    assert content(place.open()) == [BASE, *entries(1, 3)]
+    assert content(disk.open()) == [BASE, *entries(1, 3)]
 
 
-def test_one_flush_is_one_write_and_one_sync_and_none_where_nothing_was_appended(simulated):
+def test_flush_is_one_write_and_one_sync_or_none_if_clean(simulated):
     journal = simulated.open(segment_bytes=10**6)
     append(journal, *entries(1, 50))
     before = simulated.files.operation_count
@@ -128,8 +125,8 @@ def test_one_flush_is_one_write_and_one_sync_and_none_where_nothing_was_appended
     assert not journal.dirty
 
 
-def test_an_entry_must_follow_the_last_one(place):
-    journal = place.open()
+def test_append_requires_next_index_and_valid_term(disk):
+    journal = disk.open()
     append(journal, LogEntry(b"a", 1, 5))
     for payload, index, term in ((b"", 1, 5), (b"", 3, 5), (b"", 2, 4), (b"", 2, 1 << 64)):
         with pytest.raises(ValueError, match="cannot follow"):
@@ -139,42 +136,42 @@ def test_an_entry_must_follow_the_last_one(place):
     assert journal.last_index == 2
 
 
-def test_a_payload_too_large_is_refused(place, monkeypatch):
+def test_oversized_payload_is_rejected(disk, monkeypatch):
     monkeypatch.setattr("statehouse_cluster.disk.journal.PAYLOAD_BYTES_MAX", 10)
-    journal = place.open()
-    with pytest.raises(ValueError, match="11 bytes; at most 10"):
+    journal = disk.open()
+    with pytest.raises(ValueError, match="11 bytes; the limit is 10"):
         journal.append(b"x" * 11, 1, 1)
     append(journal, LogEntry(b"x" * 10, 1, 1))
 
 
 @pytest.mark.parametrize("payload", [b"", b"\0", bytes(5000), b"\xff" * 3000, bytes(1 << 20)])
-def test_every_payload_comes_back_as_it_was(place, payload):
-    journal = place.open()
+def test_payloads_round_trip(disk, payload):
+    journal = disk.open()
     for index in range(1, 5):
         journal.append(payload, index, 1)
         journal.flush()
     journal.close()
-    assert [entry.payload for entry in content(place.open())[1:]] == [payload] * 4
+    assert [entry.payload for entry in content(disk.open())[1:]] == [payload] * 4
 
 
-def test_entries_that_are_not_there_are_index_errors(place):
-    journal = place.open()
+def test_missing_entry_raises_index_error(disk):
+    journal = disk.open()
     append_each(journal, *entries(1, 40))
-    journal.cut_to(30)
+    journal.compact_to(30)
     for index in (journal.first_index - 1, 41, -1):
-        with pytest.raises(IndexError, match="in the log: it holds"):
+        with pytest.raises(IndexError, match="in the log, which contains"):
             journal.entry(index)
-        with pytest.raises(IndexError, match="in the log: it holds"):
+        with pytest.raises(IndexError, match="in the log, which contains"):
             journal.term_at(index)
-    with pytest.raises(IndexError, match="in the log: it holds"):
+    with pytest.raises(IndexError, match="in the log, which contains"):
         journal.view(1, 5)
-    with pytest.raises(IndexError, match="in the log: it holds"):
+    with pytest.raises(IndexError, match="in the log, which contains"):
         journal.view(35, 42)
     assert len(journal.view(41, 41)) == 0
 
 
-def test_a_view_is_a_lazy_sequence(place):
-    journal = place.open()
+def test_view_is_a_lazy_sequence(disk):
+    journal = disk.open()
     rows = [BASE, *entries(1, 30)]
     append(journal, *rows[1:21])
     journal.flush()
@@ -196,7 +193,7 @@ def test_a_view_is_a_lazy_sequence(place):
             view[outside]
 
 
-def test_reading_goes_through_a_bounded_cache(simulated):
+def test_reads_use_a_bounded_cache(simulated):
     journal = simulated.open(segment_bytes=10_000, cache_bytes=3000)
     append_each(journal, *entries(1, 300))
     assert content(journal) == [BASE, *entries(1, 300)]
@@ -209,20 +206,20 @@ def test_reading_goes_through_a_bounded_cache(simulated):
     assert simulated.files.operation_count == before
 
 
-def test_the_cache_forgets_what_is_no_longer_in_the_log(place):
-    journal = place.open(cache_bytes=10**6)
+def test_cache_evicts_removed_entries(disk):
+    journal = disk.open(cache_bytes=10**6)
     append_each(journal, *entries(1, 30))
-    held = journal._cache._bytes
+    cached_bytes = journal._cache._bytes
     journal.truncate_from(21)
-    assert journal._cache._bytes < held
-    held = journal._cache._bytes
-    journal.cut_to(15)
-    assert journal._cache._bytes < held
+    assert journal._cache._bytes < cached_bytes
+    cached_bytes = journal._cache._bytes
+    journal.compact_to(15)
+    assert journal._cache._bytes < cached_bytes
     journal.reset(18, 1)
     assert journal.entry(18) == LogEntry(b"\x01", 18, 1)
 
 
-def test_no_file_stays_open_but_the_one_written_to(simulated):
+def test_only_the_last_segment_stays_open(simulated):
     journal = simulated.open()
     append_each(journal, *entries(1, 100))
     assert len(journal._segments) > 5
@@ -237,8 +234,8 @@ def test_no_file_stays_open_but_the_one_written_to(simulated):
 
 
 @pytest.mark.parametrize("index", [1, 2, 10, 11, 12, 20, 21, 25, 31])
-def test_truncation_removes_the_entry_and_all_behind_it(place, index):
-    journal = place.open()
+def test_truncate_removes_entry_and_all_later_ones(disk, index):
+    journal = disk.open()
     for start in (1, 11):
         append(journal, *entries(start, start + 9))
         journal.flush()
@@ -247,45 +244,45 @@ def test_truncation_removes_the_entry_and_all_behind_it(place, index):
     assert content(journal) == [BASE, *entries(1, index - 1)]
     assert journal.last_index == index - 1
     if index <= 20:
-        journal = place.open()
+        journal = disk.open()
         assert content(journal) == [BASE, *entries(1, index - 1)]
     append(journal, *entries(index, 33, term=2))
     journal.flush()
     journal.close()
-    assert content(place.open()) == [BASE, *entries(1, index - 1), *entries(index, 33, term=2)]
+    assert content(disk.open()) == [BASE, *entries(1, index - 1), *entries(index, 33, term=2)]
 
 
-def test_truncation_lets_a_term_follow_that_the_removed_entries_did_not(place):
-    journal = place.open()
+def test_truncate_allows_a_lower_term_afterwards(disk):
+    journal = disk.open()
     append(journal, *entries(1, 5), *entries(6, 9, term=7))
     journal.flush()
     journal.truncate_from(6)
     append(journal, *entries(6, 7, term=3))
     journal.flush()
     journal.close()
-    assert content(place.open()) == [BASE, *entries(1, 5), *entries(6, 7, term=3)]
+    assert content(disk.open()) == [BASE, *entries(1, 5), *entries(6, 7, term=3)]
 
 
-def test_a_segment_that_is_still_empty_is_truncated_away(place):
-    journal = place.open(segment_bytes=1)
+def test_truncate_removes_empty_segment(disk):
+    journal = disk.open(segment_bytes=1)
     append(journal, *entries(1, 1))
     journal.flush()
     append(journal, *entries(2, 3))
     journal._begin_segment(journal._segments[-1])
     journal.close()
-    again = place.open(segment_bytes=1)
-    assert len(again._segments) == 3
-    again.truncate_from(1)
-    assert content(again) == [BASE]
-    append(again, *entries(1, 2, term=9))
-    again.flush()
-    assert content(place.open()) == [BASE, *entries(1, 2, term=9)]
+    reopened = disk.open(segment_bytes=1)
+    assert len(reopened._segments) == 3
+    reopened.truncate_from(1)
+    assert content(reopened) == [BASE]
+    append(reopened, *entries(1, 2, term=9))
+    reopened.flush()
+    assert content(disk.open()) == [BASE, *entries(1, 2, term=9)]
 
 
-def test_the_base_cannot_be_truncated(place):
-    journal = place.open()
+def test_base_cannot_be_truncated(disk):
+    journal = disk.open()
     append_each(journal, *entries(1, 40))
-    journal.cut_to(20)
+    journal.compact_to(20)
     for index in (journal.first_index, 0, 42):
         with pytest.raises(ValueError, match="cannot be truncated"):
             journal.truncate_from(index)
@@ -293,60 +290,60 @@ def test_the_base_cannot_be_truncated(place):
     assert len(content(journal)) == 1
 
 
-def test_a_cut_drops_whole_segments_below_the_index_only(place):
-    journal = place.open()
+def test_compaction_drops_only_whole_earlier_segments(disk):
+    journal = disk.open()
     append(journal, *entries(1, 10))
     append_each(journal, *entries(11, 100))
     append(journal, *entries(101, 110))
     retained, segments = journal.bytes_retained, len(journal._segments)
     for index in (0, 7, 50, 50, 100, 105, 110):
-        journal.cut_to(index)
+        journal.compact_to(index)
         assert journal.first_index <= index
         assert journal.entry(index).index == index
         assert content(journal) == [BASE, *entries(1, 110)][journal.first_index :]
     assert journal.first_index > 80
     assert len(journal._segments) < segments
     assert journal.bytes_retained < retained
-    with pytest.raises(ValueError, match="cannot be cut to 111"):
-        journal.cut_to(111)
+    with pytest.raises(ValueError, match="cannot be compacted to 111"):
+        journal.compact_to(111)
     journal.flush()
     journal.close()
-    assert content(place.open()) == entries(1, 110)[journal.first_index - 1 :]
+    assert content(disk.open()) == entries(1, 110)[journal.first_index - 1 :]
 
 
-def test_a_reset_leaves_the_base_alone(place):
-    journal = place.open()
+def test_reset_leaves_only_the_base(disk):
+    journal = disk.open()
     append(journal, *entries(1, 50))
     journal.flush()
     append(journal, *entries(51, 52))
     journal.reset(1000, 7)
     assert content(journal) == [LogEntry(b"\x01", 1000, 7)]
     assert (len(journal._segments), journal.dirty, journal.term_at(1000)) == (1, False, 7)
-    assert len(place.names) == 2
+    assert len(disk.names) == 2
     append(journal, *entries(1001, 1003, term=8))
     journal.flush()
     journal.reset(5, 2)
     append(journal, *entries(6, 6, term=8))
     journal.flush()
     journal.close()
-    assert content(place.open()) == [LogEntry(b"\x01", 5, 2), *entries(6, 6, term=8)]
+    assert content(disk.open()) == [LogEntry(b"\x01", 5, 2), *entries(6, 6, term=8)]
     for index, term in ((-1, 0), (5, -1), (5, 1 << 64)):
-        with pytest.raises(ValueError, match="no base entry"):
-            place.open().reset(index, term)
+        with pytest.raises(ValueError, match="invalid base entry"):
+            disk.open().reset(index, term)
 
 
-def test_term_and_vote_are_there_again(place):
-    journal = place.open()
+def test_term_and_vote_survive_reopen(disk):
+    journal = disk.open()
     for term, vote in ((1, "n1"), (2, None), (2, "naïve member"), (9, None)):
         journal.set_term_and_vote(term, vote)
         assert (journal.term, journal.vote) == (term, vote)
-        again = place.open()
-        assert (again.term, again.vote) == (term, vote)
+        reopened = disk.open()
+        assert (reopened.term, reopened.vote) == (term, vote)
     journal.reset(10, 3)
-    assert (place.open().term, place.open().vote) == (9, None)
+    assert (disk.open().term, disk.open().vote) == (9, None)
 
 
-def test_a_vote_is_given_once_in_a_term_and_a_term_never_goes_back(simulated):
+def test_one_vote_per_term_and_term_never_decreases(simulated):
     journal = simulated.open()
     journal.set_term_and_vote(3, "n1")
     for term, vote in ((2, None), (3, "n2"), (3, None), (1 << 64, None)):
@@ -358,8 +355,8 @@ def test_a_vote_is_given_once_in_a_term_and_a_term_never_goes_back(simulated):
     assert (journal.term, journal.vote) == (3, "n1")
 
 
-def test_a_closed_journal_takes_no_more_calls(place):
-    journal = place.open()
+def test_closed_journal_rejects_all_calls(disk):
+    journal = disk.open()
     append(journal, *entries(1, 3))
     journal.flush()
     view = journal.view(0, 4)
@@ -374,7 +371,7 @@ def test_a_closed_journal_takes_no_more_calls(place):
 
 
 def calls(journal: Journal):
-    """Everything one can ask a journal to do."""
+    """Return a call of each journal operation."""
     return (
         lambda: journal.append(b"", journal.last_index + 1, 99),
         lambda: journal.flush(),
@@ -382,19 +379,19 @@ def calls(journal: Journal):
         lambda: journal.term_at(journal.last_index),
         lambda: journal.view(journal.first_index, journal.last_index),
         lambda: journal.truncate_from(journal.last_index),
-        lambda: journal.cut_to(journal.last_index),
+        lambda: journal.compact_to(journal.last_index),
         lambda: journal.reset(500, 5),
         lambda: journal.set_term_and_vote(99, None),
     )
 
 
 @pytest.mark.parametrize("error_number", [errno.EIO, errno.ENOSPC])
-def test_after_an_error_of_the_disk_every_call_is_refused_and_no_sync_is_tried_again(error_number):
+def test_io_error_fails_all_later_calls_without_retrying_sync(error_number):
     steps = (
         lambda journal: journal.flush(),
         lambda journal: journal.truncate_from(2),
         lambda journal: journal.truncate_from(38),
-        lambda journal: journal.cut_to(35),
+        lambda journal: journal.compact_to(35),
         lambda journal: journal.reset(500, 5),
         lambda journal: journal.set_term_and_vote(99, "n1"),
         lambda journal: journal.entry(2),
@@ -402,33 +399,33 @@ def test_after_an_error_of_the_disk_every_call_is_refused_and_no_sync_is_tried_a
     for step in steps:
         failures = 0
         for number in range(1, 100):
-            place = Place(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
-            journal = place.open(segment_bytes=700, cache_bytes=0)
+            disk = JournalDirectory(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
+            journal = disk.open(segment_bytes=700, cache_bytes=0)
             journal.set_term_and_vote(1, None)
             append(journal, *entries(1, 5))
             journal.flush()
             append_each(journal, *entries(6, 38))
             append(journal, *entries(39, 40))
-            count = place.files.operation_count
-            place.files.fail_at(count + number, error_number)
+            count = disk.files.operation_count
+            disk.files.fail_at(count + number, error_number)
             try:
                 step(journal)
             except OSError:
                 failures += 1
             else:
                 break
-            after = place.files.operation_count
+            after = disk.files.operation_count
             for call in calls(journal):
                 with pytest.raises(JournalFailedError, match="Stop this process"):
                     call()
-            assert place.files.operation_count == after, "the disk was touched again"
+            assert disk.files.operation_count == after, "the disk was touched again"
             assert journal.term in (1, 99)
-            place.files.kill()
-            assert place.open().last_index >= 1
+            disk.files.kill()
+            assert disk.open().last_index >= 1
         assert failures > 0
 
 
-def test_a_full_disk_loses_nothing_that_was_flushed(simulated):
+def test_full_disk_loses_no_flushed_entry(simulated):
     journal = simulated.open(segment_bytes=10**6)
     append(journal, *entries(1, 5))
     journal.flush()
@@ -437,29 +434,29 @@ def test_a_full_disk_loses_nothing_that_was_flushed(simulated):
     with pytest.raises(OSError, match="No space left"):
         journal.flush()
     simulated.files.kill()
-    again = simulated.open()
-    stored = content(again)
+    reopened = simulated.open()
+    stored = content(reopened)
     assert stored == [BASE, *entries(1, 20)][: len(stored)]
     assert len(stored) >= 6
-    assert "cut off what a crash left unfinished" in simulated.reports[0]
-    append(again, *entries(again.last_index + 1, 30, term=2))
-    again.flush()
+    assert "truncated a torn write left by a crash" in simulated.reports[0]
+    append(reopened, *entries(reopened.last_index + 1, 30, term=2))
+    reopened.flush()
     assert simulated.open().last_index == 30
 
 
-def test_the_index_to_cut_to_leaves_so_many_bytes(place):
-    journal = place.open(segment_bytes=400)
+def test_index_within_bounds_retained_bytes(disk):
+    journal = disk.open(segment_bytes=400)
     append_each(journal, *entries(1, 60))
     for size_bytes in (0, 500, 1000, 2000, 10**6):
         index = journal.index_within(size_bytes)
-        journal.cut_to(index)
+        journal.compact_to(index)
         assert journal.first_index == index
         assert journal.bytes_retained <= max(size_bytes, 500)
         journal.close()
-        journal = place.open(segment_bytes=400)
+        journal = disk.open(segment_bytes=400)
 
 
-def test_a_start_without_room_leaves_nothing_behind(simulated):
+def test_open_on_full_disk_leaves_no_files_behind(simulated):
     journal = simulated.open(segment_bytes=10**6)
     append_each(journal, *entries(1, 20))
     simulated.files.kill()
@@ -477,26 +474,26 @@ def test_a_start_without_room_leaves_nothing_behind(simulated):
     assert simulated.open().last_index == 20
 
 
-def test_what_a_start_shows_after_a_failed_sync_survives_a_power_cut():
-    """Linux takes the pages of a failed sync for written: they can be read, and syncs skip them."""
+def test_entries_recovered_after_failed_sync_survive_power_loss():
+    """After a failed sync, Linux marks the pages clean: they are readable but never written."""
     for seed in range(30):
-        place = Place(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
-        journal = place.open(segment_bytes=10**6)
+        disk = JournalDirectory(SimulatedFiles(Path("/disk")), Path("/disk/journal"))
+        journal = disk.open(segment_bytes=10**6)
         append_each(journal, *entries(1, 20))
         append(journal, *entries(21, 60))
-        place.files.fail_next_sync(errno.EIO)
+        disk.files.fail_next_sync(errno.EIO)
         with pytest.raises(OSError, match="Input/output error"):
             journal.flush()
-        place.files.kill()
-        shown = content(place.open(segment_bytes=10**6))
-        assert len(shown) >= 21
-        place.files.crash(Random(seed))
-        assert content(place.open(segment_bytes=10**6)) == shown, seed
+        disk.files.kill()
+        recovered = content(disk.open(segment_bytes=10**6))
+        assert len(recovered) >= 21
+        disk.files.crash(Random(seed))
+        assert content(disk.open(segment_bytes=10**6)) == recovered, seed
 
 
-def test_what_lies_there_and_is_not_ours_is_left_alone(place):
-    place.open().close()
-    handle = place.files.create(place.directory / "lost+found")
-    place.files.close(handle)
-    place.open().close()
-    assert "lost+found" in place.names
+def test_unknown_files_are_left_alone(disk):
+    disk.open().close()
+    handle = disk.files.create(disk.directory / "lost+found")
+    disk.files.close(handle)
+    disk.open().close()
+    assert "lost+found" in disk.names

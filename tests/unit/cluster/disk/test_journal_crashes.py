@@ -1,8 +1,8 @@
-"""The journal through a crash at every single operation of the disk.
+"""Crash tests: the journal is interrupted at every single disk operation.
 
-A script of everything a journal is asked for runs on the simulated disk. `Witness` knows beside it
-what is owed: what was flushed must be there after any crash, what was never appended must not, term
-and vote are the last ones that were acknowledged or the ones being written.
+A script that uses all journal operations runs on the simulated disk, while `Oracle` tracks the
+permitted outcomes. After any crash, flushed entries must exist, entries that were never appended
+must not, and the term and vote must be either the last stored ones or those being written.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ SEEDS_PER_OPERATION = 3
 
 @dataclass(frozen=True)
 class Log:
-    """What may be found: entries by index, of which those up to `durable` must be."""
+    """A permitted log: the entries by index, of which those up to `durable` must exist."""
 
     entries: dict[int, LogEntry]
     durable: int
     cut: int
-    """The log may begin anywhere from its oldest entry to here."""
+    """The highest permitted first index."""
 
     def allows(self, stored: list[LogEntry]) -> bool:
         return (
@@ -45,13 +45,13 @@ class Log:
 
 
 @dataclass
-class Witness:
-    """Drives a journal and knows what a crash may leave of it."""
+class Oracle:
+    """Drives a journal and tracks the states that a crash may leave."""
 
     log: Log = field(default_factory=lambda: Log({0: LogEntry(b"\x01", 0, 0)}, 0, 0))
     votes: set[tuple[int, str | None]] = field(default_factory=lambda: {(0, None)})
     logs: list[Log] = field(default_factory=list)
-    """What else may be found, because a change was under way."""
+    """Other permitted logs while a reset is in progress."""
 
     def check(self, journal: Journal) -> None:
         stored = list(journal.view(journal.first_index, journal.last_index + 1))
@@ -59,7 +59,7 @@ class Witness:
         assert (journal.term, journal.vote) in self.votes
 
     def adopt(self, journal: Journal) -> None:
-        """What a journal shows after it was opened is owed from then on."""
+        """Require everything that a freshly opened journal contains to be durable."""
         stored = list(journal.view(journal.first_index, journal.last_index + 1))
         entries = {entry.index: entry for entry in stored}
         self.log = Log(entries, stored[-1].index, stored[0].index)
@@ -82,9 +82,9 @@ class Witness:
         kept = {i: entry for i, entry in self.log.entries.items() if i < index}
         self.log = replace(self.log, entries=kept)
 
-    def cut_to(self, journal: Journal, index: int) -> None:
+    def compact_to(self, journal: Journal, index: int) -> None:
         self.log = replace(self.log, cut=index)
-        journal.cut_to(index)
+        journal.compact_to(index)
 
     def reset(self, journal: Journal, index: int, term: int) -> None:
         after = Log({index: LogEntry(b"\x01", index, term)}, index, index)
@@ -102,86 +102,86 @@ def open_journal(files: SimulatedFiles) -> Journal:
     return Journal.open(DIRECTORY, files, segment_bytes=1500, report=lambda line: None)
 
 
-def script(files: SimulatedFiles, witness: Witness) -> None:
-    """Everything a journal is asked for, over several segments."""
+def script(files: SimulatedFiles, oracle: Oracle) -> None:
+    """Use every journal operation, across several segments."""
     journal = open_journal(files)
     for term in (1, 2, 3):
-        witness.set_term_and_vote(journal, term, None)
-        witness.set_term_and_vote(journal, term, f"n{term}")
+        oracle.set_term_and_vote(journal, term, None)
+        oracle.set_term_and_vote(journal, term, f"n{term}")
         for number in range(6):
-            witness.append(journal, b"%d " % number * 20 * number, term)
-            witness.append(journal, bytes(600 * (number % 3)), term)
-            witness.flush(journal)
-        witness.append(journal, b"not flushed", term)
-        witness.truncate_from(journal, journal.last_index - term)
-        witness.append(journal, b"in its place", term)
-        witness.flush(journal)
-    witness.cut_to(journal, 12)
-    witness.truncate_from(journal, 16)
+            oracle.append(journal, b"%d " % number * 20 * number, term)
+            oracle.append(journal, bytes(600 * (number % 3)), term)
+            oracle.flush(journal)
+        oracle.append(journal, b"not flushed", term)
+        oracle.truncate_from(journal, journal.last_index - term)
+        oracle.append(journal, b"replacement!", term)
+        oracle.flush(journal)
+    oracle.compact_to(journal, 12)
+    oracle.truncate_from(journal, 16)
     for number in range(4):
-        witness.append(journal, bytes(300) + b"x" * 500 + bytes(300 * number), 3)
-        witness.flush(journal)
-    witness.reset(journal, 100, 3)
+        oracle.append(journal, bytes(300) + b"x" * 500 + bytes(300 * number), 3)
+        oracle.flush(journal)
+    oracle.reset(journal, 100, 3)
     for number in range(3):
-        witness.append(journal, b"after the reset %d" % number, 3)
-    witness.flush(journal)
-    witness.reset(journal, 50, 2)
-    witness.append(journal, b"last", 3)
-    witness.flush(journal)
+        oracle.append(journal, b"after the reset %d" % number, 3)
+    oracle.flush(journal)
+    oracle.reset(journal, 50, 2)
+    oracle.append(journal, b"last", 3)
+    oracle.flush(journal)
     journal.close()
 
 
-def carry_on(files: SimulatedFiles, witness: Witness, random: Random) -> None:
-    """Opens what is left, works on, crashes once more, and opens again."""
+def recover_and_continue(files: SimulatedFiles, oracle: Oracle, random: Random) -> None:
+    """Recover, write more, crash again, and recover again."""
     journal = open_journal(files)
-    witness.check(journal)
-    witness.adopt(journal)
-    witness.append(journal, b"later", 9)
-    witness.flush(journal)
-    witness.set_term_and_vote(journal, 9, "n9")
-    witness.append(journal, bytes(2000), 9)
+    oracle.check(journal)
+    oracle.adopt(journal)
+    oracle.append(journal, b"later", 9)
+    oracle.flush(journal)
+    oracle.set_term_and_vote(journal, 9, "n9")
+    oracle.append(journal, bytes(2000), 9)
     files.crash(random)
     journal = open_journal(files)
-    witness.check(journal)
-    assert journal.entry(witness.log.durable).payload == b"later"
+    oracle.check(journal)
+    assert journal.entry(oracle.log.durable).payload == b"later"
     files.kill()
 
 
-def operations_of(step) -> int:
+def count_operations(step) -> int:
     files = SimulatedFiles(ROOT)
     step(files)
     return files.operation_count
 
 
-SCRIPT_OPERATIONS = operations_of(lambda files: script(files, Witness()))
+SCRIPT_OPERATIONS = count_operations(lambda files: script(files, Oracle()))
 
 
-def run_until(operation: int) -> tuple[SimulatedFiles, Witness]:
-    files, witness = SimulatedFiles(ROOT), Witness()
+def run_until(operation: int) -> tuple[SimulatedFiles, Oracle]:
+    files, oracle = SimulatedFiles(ROOT), Oracle()
     files.crash_at(operation)
     with pytest.raises(Crash):
-        script(files, witness)
-    return files, witness
+        script(files, oracle)
+    return files, oracle
 
 
-def test_the_script_is_long_enough_to_mean_something():
+def test_script_covers_enough_operations():
     assert SCRIPT_OPERATIONS > 150
-    files, witness = SimulatedFiles(ROOT), Witness()
-    script(files, witness)
-    witness.check(open_journal(files))
+    files, oracle = SimulatedFiles(ROOT), Oracle()
+    script(files, oracle)
+    oracle.check(open_journal(files))
 
 
-def test_power_lost_at_an_operation_loses_nothing_that_was_flushed():
+def test_power_loss_at_any_operation_loses_nothing_flushed():
     for operation in range(1, SCRIPT_OPERATIONS + 1):
         for seed in range(SEEDS_PER_OPERATION):
-            files, witness = run_until(operation)
+            files, oracle = run_until(operation)
             random = Random(1000 * operation + seed)
             with failure_context(f"operation {operation}, seed {seed}"):
                 files.crash(random)
-                carry_on(files, witness, random)
+                recover_and_continue(files, oracle, random)
 
 
-def test_power_lost_again_at_any_operation_of_the_start_after_it():
+def test_second_power_loss_during_recovery():
     for operation in range(1, SCRIPT_OPERATIONS + 1, 4):
         with failure_context(f"operation {operation}"):
             lose_power_twice(operation)
@@ -189,7 +189,7 @@ def test_power_lost_again_at_any_operation_of_the_start_after_it():
 
 def lose_power_twice(operation: int) -> None:
     for start_operation in range(1, 80):
-        files, witness = run_until(operation)
+        files, oracle = run_until(operation)
         random = Random(1000 * operation + start_operation)
         files.crash(random)
         files.crash_at(files.operation_count + start_operation)
@@ -197,21 +197,21 @@ def lose_power_twice(operation: int) -> None:
             open_journal(files)
         except Crash:
             files.crash(random)
-            carry_on(files, witness, random)
+            recover_and_continue(files, oracle, random)
         else:
             return
-    pytest.fail("a start takes more operations than were tried")
+    pytest.fail("recovery takes more operations than were tried")
 
 
-def test_what_a_killed_process_left_is_durable_once_it_was_shown():
-    """A vote or an acknowledgement may rest on it as soon as the journal is open."""
+def test_entries_recovered_after_kill_are_durable():
+    """Votes and acknowledgements may depend on recovered data as soon as the journal is open."""
     for operation in range(1, SCRIPT_OPERATIONS + 1):
         for seed in range(SEEDS_PER_OPERATION):
-            files, witness = run_until(operation)
+            files, oracle = run_until(operation)
             files.kill()
             with failure_context(f"operation {operation}, seed {seed}"):
                 journal = open_journal(files)
-                witness.check(journal)
-                witness.adopt(journal)
+                oracle.check(journal)
+                oracle.adopt(journal)
                 files.crash(Random(1000 * operation + seed))
-                witness.check(open_journal(files))
+                oracle.check(open_journal(files))

@@ -1,4 +1,4 @@
-"""The journal against a list: whatever is asked for in whatever order, both hold the same."""
+"""Model-based test: under any sequence of operations, the journal behaves like a list."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class JournalAndList(RuleBasedStateMachine):
         self.options = {"segment_bytes": segment_bytes, "cache_bytes": cache_bytes}
         self.log = [LogEntry(b"\x01", 0, 0)]
         self.flushed = 1
-        """How many of `log` are on the disk."""
+        """The number of durable entries in `log`."""
         self.vote: tuple[int, str | None] = (0, None)
         self.open()
 
@@ -35,8 +35,8 @@ class JournalAndList(RuleBasedStateMachine):
             Path("/disk/journal"), self.files, **self.options, report=lambda line: None
         )
 
-    def index_of(self, share: float) -> int:
-        return self.log[0].index + round(share * (len(self.log) - 1))
+    def index_of(self, fraction: float) -> int:
+        return self.log[0].index + round(fraction * (len(self.log) - 1))
 
     @rule(payloads=st.lists(PAYLOADS, min_size=1, max_size=8), step=st.integers(0, 2))
     def append(self, payloads: list[bytes], step: int) -> None:
@@ -52,17 +52,17 @@ class JournalAndList(RuleBasedStateMachine):
         self.flushed = len(self.log)
 
     @precondition(lambda self: len(self.log) > 1)
-    @rule(share=st.floats(0, 1))
-    def truncate(self, share: float) -> None:
-        index = max(self.index_of(share), self.log[0].index + 1)
+    @rule(fraction=st.floats(0, 1))
+    def truncate(self, fraction: float) -> None:
+        index = max(self.index_of(fraction), self.log[0].index + 1)
         self.journal.truncate_from(index)
         del self.log[index - self.log[0].index :]
         self.flushed = min(self.flushed, len(self.log))
 
-    @rule(share=st.floats(0, 1))
-    def cut(self, share: float) -> None:
-        index = self.index_of(share)
-        self.journal.cut_to(index)
+    @rule(fraction=st.floats(0, 1))
+    def compact(self, fraction: float) -> None:
+        index = self.index_of(fraction)
+        self.journal.compact_to(index)
         assert self.log[0].index <= self.journal.first_index <= index
         dropped = self.journal.first_index - self.log[0].index
         del self.log[:dropped]
@@ -91,9 +91,9 @@ class JournalAndList(RuleBasedStateMachine):
         del self.log[self.flushed :]
         self.open()
 
-    @rule(share=st.floats(0, 1))
-    def read_one(self, share: float) -> None:
-        index = self.index_of(share)
+    @rule(fraction=st.floats(0, 1))
+    def read_one(self, fraction: float) -> None:
+        index = self.index_of(fraction)
         assert self.journal.entry(index) == self.log[index - self.log[0].index]
 
     @rule(left=st.floats(0, 1), right=st.floats(0, 1))
@@ -103,7 +103,7 @@ class JournalAndList(RuleBasedStateMachine):
         assert list(self.journal.view(start, stop + 1)) == self.log[start - base : stop + 1 - base]
 
     @invariant()
-    def the_same(self) -> None:
+    def matches_model(self) -> None:
         if not hasattr(self, "journal"):
             return
         assert self.journal.first_index == self.log[0].index

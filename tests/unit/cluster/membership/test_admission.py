@@ -1,10 +1,10 @@
-"""Who may speak to a member: its log knows best."""
+"""Tests of when other members can vouch for a peer that this node's log does not contain."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 
-from statehouse_cluster.disk.incarnation import Boots
+from statehouse_cluster.disk.incarnation import BootHistory
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.network.handshake import Hello, HelloReply
@@ -15,46 +15,46 @@ OLD, NEW = (Member("B", f"{age} disk of B", "B:1", "") for age in ("old", "new")
 
 
 def hello_of(member: Member) -> Hello:
-    boots = Boots().started(f"start of {member.uuid}", 1, 1)
+    boots = BootHistory().started(f"start of {member.uuid}", 1, 1)
     return Hello("raft", member.name, member.uuid, "c", member.peer_address, "", boots=boots)
 
 
-def answers_of(
-    configuration: Configuration, caller: Member, applied: Configuration | None = None
+def reply_codes(
+    configuration: Configuration, dialer: Member, applied: Configuration | None = None
 ) -> list[str]:
-    """What A answers to the first two hellos of B; C, which it asks, still knows the old disk."""
+    """Return A's reply codes for two hellos from B. C, which A asks, still knows B's old UUID."""
     engine = SimpleNamespace(
         removed=False,
         is_member=lambda: True,
         configuration=lambda: configuration,
         applied_configuration=lambda: applied or Configuration((A, OLD, C)),
         learners=dict,
-        reached=lambda name: (0, 0),
+        reported_position=lambda name: (0, 0),
     )
-    vouches = HelloReply(True, "", "", "C", C.uuid, "c", "C:1", "", "member", (A, OLD, C))
+    reply_of_c = HelloReply(True, "", "", "C", C.uuid, "c", "C:1", "", "member", (A, OLD, C))
     admission = Admission(
         hello_of(A),
         adopt=lambda cluster_id: None,
         report=lambda line: None,
-        hang_up=lambda name: None,
+        disconnect=lambda name: None,
         update=lambda **changes: None,
-        inquire=lambda address, hello, done: done(vouches),
+        send_probe=lambda address, hello, done: done(reply_of_c),
         clock=lambda: 0.0,
     )
     admission.engine = engine
-    return [admission.admit(hello_of(caller)).code for _ in range(2)]
+    return [admission.admit(hello_of(dialer)).code for _ in range(2)]
 
 
-def test_nobody_vouches_for_a_disk_whose_removal_is_committed():
+def test_peers_cannot_vouch_for_member_whose_removal_is_committed():
     replaced = Configuration((A, NEW, C), removed=(OLD.uuid,))
-    assert answers_of(replaced, OLD, applied=replaced) == ["removed", "removed"]
+    assert reply_codes(replaced, OLD, applied=replaced) == ["removed", "removed"]
 
 
-def test_others_vouch_for_a_disk_that_this_log_removes_without_a_majority():
-    # It may have been elected since. This node would never hear that its removal was taken back.
+def test_peers_can_vouch_for_member_whose_removal_is_uncommitted():
+    # B may have been elected since. If it were rejected, A would never learn of the revert.
     removing = Configuration((A, C), removed=(OLD.uuid,))
-    assert answers_of(removing, OLD) == ["unknown-member", "unconfirmed"]
+    assert reply_codes(removing, OLD) == ["unknown-member", "unconfirmed"]
 
 
-def test_others_vouch_for_a_disk_that_this_log_does_not_know_yet():
-    assert answers_of(Configuration((A, NEW, C)), OLD) == ["wrong-uuid", "unconfirmed"]
+def test_peers_can_vouch_for_member_not_yet_in_this_log():
+    assert reply_codes(Configuration((A, NEW, C)), OLD) == ["wrong-uuid", "unconfirmed"]

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, form
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, bootstrap_cluster
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError, cluster_id_of
-from statehouse_cluster.network.handshake import Hello, HelloReply, judge
+from statehouse_cluster.network.handshake import Hello, HelloReply, check_hello
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller
@@ -21,11 +21,11 @@ DEADLINE_S = 60.0
 
 
 class Crash(BaseException):
-    """Ends a forming node at a chosen store, before or after it reached the disk."""
+    """Simulates a crash of a bootstrapping node around one of its identity writes."""
 
 
 class Serving:
-    """A formed node that answers probes, as the raft thread does after `form`."""
+    """A bootstrapped node that answers probes, as the Raft thread would."""
 
     def __init__(self, identity, listener):
         self._identity = identity
@@ -52,15 +52,15 @@ class Serving:
             state="member",
             members=identity.bound_members,
         )
-        return judge(hello, me, identity.bound_members)
+        return check_hello(hello, me, identity.bound_members)
 
     def close(self):
         self._stop.set()
         self._thread.join()
 
 
-class Founders:
-    """Nodes with a directory and a listening port each, formed on threads."""
+class InitialMembers:
+    """Nodes with a data directory and a listener each, which bootstrap on threads."""
 
     def __init__(self, root, names):
         self.root = root
@@ -83,7 +83,7 @@ class Founders:
         try:
             if crash_at is not None:
                 crash(directory, *crash_at)
-            identity = form(
+            identity = bootstrap_cluster(
                 directory,
                 directory.identify(name),
                 listed,
@@ -108,139 +108,146 @@ class Founders:
     def close(self):
         self.stop.set()
         self.pool.shutdown()
-        for one in self.serving:
-            one.close()
+        for node in self.serving:
+            node.close()
         for listener in self.listeners.values():
             listener.close()
 
 
-def crash(directory, step, moment):
-    """Makes the node die at its store number `step`, "before" or "after" it is durable."""
+def crash(directory, step, when):
+    """Crash the node at identity write number `step`, "before" or "after" it is durable."""
     store, stores = directory.store, []
 
-    def store_or_die(identity):
+    def store_or_crash(identity):
         stores.append(identity)
-        if len(stores) == step and moment == "before":
+        if len(stores) == step and when == "before":
             raise Crash
         store(identity)
         if len(stores) == step:
             raise Crash
 
-    directory.store = store_or_die
+    directory.store = store_or_crash
 
 
 @pytest.fixture
-def founders(tmp_path):
-    made = []
+def make_nodes(tmp_path):
+    created = []
 
     def make(names=("n1", "n2", "n3")):
-        made.append(Founders(tmp_path, names))
-        return made[-1]
+        created.append(InitialMembers(tmp_path, names))
+        return created[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for nodes in created:
+        nodes.close()
 
 
 def result(future):
     return future.result(DEADLINE_S)
 
 
-def test_three_nodes_that_meet_have_one_cluster_and_one_configuration(founders):
-    nodes = founders()
+def test_three_nodes_agree_on_cluster_id_and_configuration(make_nodes):
+    nodes = make_nodes()
     futures = [nodes.start(name, client=f"client-{name}") for name in nodes.listed]
     identities = [result(future) for future in futures]
     bound = identities[0].bound_members
     assert {identity.cluster_id for identity in identities} == {cluster_id_of(bound)}
     assert {identity.bound_members for identity in identities} == {bound}
     assert bound == tuple(
-        Member(one.name, one.uuid, nodes.listed[one.name], f"client-{one.name}")
-        for one in sorted(identities, key=lambda one: one.name)
+        Member(identity.name, identity.uuid, nodes.listed[identity.name], f"client-{identity.name}")
+        for identity in sorted(identities, key=lambda identity: identity.name)
     )
     for name in nodes.listed:
-        with_disk = DataDirectory.open(nodes.root / name)
-        assert with_disk.load() in identities
-        with_disk.close()
+        directory = DataDirectory.open(nodes.root / name)
+        assert directory.load() in identities
+        directory.close()
 
 
-def test_one_node_alone_forms_at_once_without_a_listener(tmp_path):
+def test_single_node_bootstraps_without_listener(tmp_path):
     directory = DataDirectory.open(tmp_path / "n1")
     options = {"client_address": "c", "stop": threading.Event(), "report": print}
-    formed = form(directory, directory.identify("n1"), {"n1": ""}, None, **options)
+    formed = bootstrap_cluster(directory, directory.identify("n1"), {"n1": ""}, None, **options)
     assert formed == directory.load()
     assert formed.cluster_id == cluster_id_of(formed.bound_members)
-    again = form(directory, formed, {"n1": "", "n2": "h:1"}, None, **options)
+    again = bootstrap_cluster(directory, formed, {"n1": "", "n2": "h:1"}, None, **options)
     assert again == formed
     directory.close()
 
 
-def test_a_node_that_founds_alone_and_may_grow_says_so_once(tmp_path):
+def test_single_node_with_listener_logs_join_hint_once(tmp_path):
     directory = DataDirectory.open(tmp_path / "n1")
-    told = []
-    options = {"client_address": "c", "stop": threading.Event(), "report": told.append}
+    lines = []
+    options = {"client_address": "c", "stop": threading.Event(), "report": lines.append}
     with socket.socket() as listener:
-        formed = form(directory, directory.identify("n1"), {"n1": "h:1"}, listener, **options)
-        form(directory, formed, {"n1": "h:1"}, listener, **options)
+        formed = bootstrap_cluster(
+            directory, directory.identify("n1"), {"n1": "h:1"}, listener, **options
+        )
+        bootstrap_cluster(directory, formed, {"n1": "h:1"}, listener, **options)
     directory.close()
-    [line] = told
-    assert f"founded cluster {formed.cluster_id} alone; if it was to join another" in line
+    [line] = lines
+    assert f"single-node cluster {formed.cluster_id}; to join an existing cluster" in line
 
 
-def test_a_late_node_is_waited_for_and_the_waiting_is_told(founders, monkeypatch):
+def test_waits_for_late_node_and_logs_progress(make_nodes, monkeypatch):
     monkeypatch.setattr("statehouse_cluster.membership.bootstrap.REPORT_INTERVAL_S", 0.0)
-    nodes = founders()
+    nodes = make_nodes()
     early = [nodes.start("n1"), nodes.start("n2")]
-    eventually(lambda: any("n3 did not answer yet" in line for line in nodes.reports))
+    eventually(lambda: any("no response yet from n3" in line for line in nodes.reports))
     assert not any(future.done() for future in early)
     late = nodes.start("n3")
     assert len({result(future).cluster_id for future in [*early, late]}) == 1
 
 
-def test_a_node_that_forms_tells_who_it_is_and_lets_nobody_in(founders):
-    nodes = founders()
+def test_bootstrapping_node_answers_probes(make_nodes):
+    nodes = make_nodes()
     nodes.start("n1")
-    stranger = Hello("probe", "x", "ux", "", "", "")
-    reply = eventually(lambda: probe(nodes.listed["n1"], stranger, 5.0))
+    outsider = Hello("probe", "x", "ux", "", "", "")
+    reply = eventually(lambda: probe(nodes.listed["n1"], outsider, 5.0))
     assert (reply.ok, reply.name, reply.state, reply.cluster_id) == (True, "n1", "forming", "")
-    assert {(one.name, one.uuid) for one in reply.members} == {("n1", ""), ("n2", ""), ("n3", "")}
+    assert {(member.name, member.uuid) for member in reply.members} == {
+        ("n1", ""),
+        ("n2", ""),
+        ("n3", ""),
+    }
     directory = nodes.root / "n1" / "identity.json"
-    assert reply.uuid in directory.read_text(), "durable before any reply has it"
+    assert reply.uuid in directory.read_text(), "the UUID is persisted before any reply"
 
 
-def test_stopping_ends_the_waiting(founders):
-    nodes = founders()
+def test_stop_aborts_bootstrap(make_nodes):
+    nodes = make_nodes()
     waiting = nodes.start("n1")
     nodes.stop.set()
-    with pytest.raises(BootstrapStoppedError, match="did not answer yet"):
+    with pytest.raises(BootstrapStoppedError, match="no response yet"):
         result(waiting)
 
 
-def test_time_that_runs_out_ends_the_waiting(founders):
-    with pytest.raises(BootstrapStoppedError, match="n2, n3 did not answer yet"):
-        result(founders().start("n1", timeout_s=0.3))
+def test_timeout_aborts_bootstrap(make_nodes):
+    with pytest.raises(BootstrapStoppedError, match="no response yet from n2, n3"):
+        result(make_nodes().start("n1", timeout_s=0.3))
 
 
-# The stores of a node: 1 its uuid, 2 what it is bound to, 3 the cluster it belongs to.
-@pytest.mark.parametrize("moment", ["before", "after"])
+# A node's identity writes: 1 its UUID, 2 its binding, 3 its cluster ID.
+@pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("step", [1, 2, 3])
-def test_a_node_that_crashes_at_any_step_comes_back_into_the_same_cluster(founders, step, moment):
-    nodes = founders()
+def test_node_that_crashes_at_any_step_rejoins_same_cluster(make_nodes, step, when):
+    nodes = make_nodes()
     others = [nodes.start("n1"), nodes.start("n2")]
     with pytest.raises(Crash):
-        result(nodes.start("n3", crash_at=(step, moment)))
+        result(nodes.start("n3", crash_at=(step, when)))
     identities = [result(future) for future in [*others, nodes.start("n3")]]
     assert len({identity.cluster_id for identity in identities}) == 1
     assert len({identity.bound_members for identity in identities}) == 1
 
 
-def test_all_that_crash_around_their_binding_come_back_into_one_cluster(founders):
-    nodes = founders()
+def test_all_nodes_crashing_after_binding_form_one_cluster(make_nodes):
+    nodes = make_nodes()
     crashed = [nodes.start(name, crash_at=(2, "after")) for name in nodes.listed]
-    # Who has not bound by then may wait for the others in vain; the stop ends that.
+    # A node that has not bound yet would wait for the crashed one indefinitely, so stop it.
     eventually(lambda: any(future.done() for future in crashed))
     nodes.stop.set()
     assert all(
-        isinstance(one.exception(DEADLINE_S), Crash | BootstrapStoppedError) for one in crashed
+        isinstance(future.exception(DEADLINE_S), Crash | BootstrapStoppedError)
+        for future in crashed
     )
     nodes.stop.clear()
     restarted = [nodes.start(name) for name in nodes.listed]
@@ -248,29 +255,29 @@ def test_all_that_crash_around_their_binding_come_back_into_one_cluster(founders
     assert len({identity.cluster_id for identity in identities}) == 1
 
 
-def test_a_restart_with_another_address_after_binding_keeps_the_first_configuration(founders):
-    nodes = founders()
+def test_address_change_after_binding_keeps_initial_configuration(make_nodes):
+    nodes = make_nodes()
     others = [nodes.start("n1"), nodes.start("n2")]
     with pytest.raises(Crash):
         result(nodes.start("n3", crash_at=(3, "before"), client="first"))
-    identities = [result(one) for one in [*others, nodes.start("n3", client="second")]]
+    identities = [result(future) for future in [*others, nodes.start("n3", client="second")]]
     assert {identity.bound_members[2].client_address for identity in identities} == {"first"}
 
 
-def test_a_wiped_node_is_refused_by_the_cluster_it_was_in(founders):
-    nodes = founders()
+def test_wiped_node_is_rejected_by_its_former_cluster(make_nodes):
+    nodes = make_nodes()
     for future in [nodes.start(name) for name in nodes.listed]:
         result(future)
     nodes.serving.pop(
-        next(place for place, one in enumerate(nodes.serving) if one._identity.name == "n3")
+        next(index for index, node in enumerate(nodes.serving) if node._identity.name == "n3")
     ).close()
     nodes.wipe("n3")
-    with pytest.raises(BootstrapError, match="this disk is not the one it knows"):
+    with pytest.raises(BootstrapError, match="it knows a different data directory"):
         result(nodes.start("n3"))
 
 
-def test_a_disk_lost_while_forming_is_told_in_words_and_nothing_is_founded(founders):
-    nodes = founders()
+def test_data_directory_lost_during_bootstrap_fails_with_advice(make_nodes):
+    nodes = make_nodes()
     uuids = {"n1": "1" * 32, "n2": "lost" * 8, "n3": "3" * 32}
     bound = tuple(Member(name, uuid, nodes.listed[name], "c") for name, uuid in uuids.items())
     for name in ("n1", "n3"):
@@ -278,33 +285,33 @@ def test_a_disk_lost_while_forming_is_told_in_words_and_nothing_is_founded(found
         directory.store(Identity(name=name, uuid=uuids[name], bound_members=bound))
         directory.close()
     forming = [nodes.start(name) for name in nodes.listed]
-    # Who meets the change first refuses and is gone; the others may wait for it in vain.
-    eventually(lambda: any(one.done() for one in forming))
+    # The first node to detect the conflict exits, and the others may then wait indefinitely.
+    eventually(lambda: any(future.done() for future in forming))
     nodes.stop.set()
-    ends = [one.exception(DEADLINE_S) for one in forming]
-    assert all(isinstance(end, BootstrapError | BootstrapStoppedError) for end in ends)
-    refusals = [str(end) for end in ends if isinstance(end, BootstrapError)]
-    assert refusals
-    assert all("another disk of n2; no cluster has been founded" in text for text in refusals)
+    errors = [future.exception(DEADLINE_S) for future in forming]
+    assert all(isinstance(error, BootstrapError | BootstrapStoppedError) for error in errors)
+    messages = [str(error) for error in errors if isinstance(error, BootstrapError)]
+    assert messages
+    assert all("data directory of n2; no cluster was bootstrapped" in text for text in messages)
 
 
-def test_different_lists_are_refused_on_both_sides(founders):
-    nodes = founders()
-    shorter = {name: at for name, at in nodes.listed.items() if name != "n3"}
+def test_different_member_lists_fail_on_both_nodes(make_nodes):
+    nodes = make_nodes()
+    shorter = {name: address for name, address in nodes.listed.items() if name != "n3"}
     for future in [nodes.start("n1"), nodes.start("n2", listed=shorter)]:
         with pytest.raises(BootstrapError, match="start all with the same list"):
             result(future)
 
 
-def test_swapped_addresses_are_refused(founders):
-    nodes = founders()
+def test_swapped_addresses_are_rejected(make_nodes):
+    nodes = make_nodes()
     nodes.start("n1")
     swapped = nodes.listed | {"n1": nodes.listed["n3"], "n3": nodes.listed["n1"]}
-    with pytest.raises(BootstrapError, match="the node at the address of n3 refused"):
+    with pytest.raises(BootstrapError, match="the node at the address of n3 rejected the probe"):
         result(nodes.start("n2", listed=swapped))
 
 
-def test_a_list_without_the_node_itself_is_refused(founders):
-    nodes = founders()
+def test_list_without_this_node_is_rejected(make_nodes):
+    nodes = make_nodes()
     with pytest.raises(BootstrapError, match="not in its own list"):
         result(nodes.start("n1", listed={"n2": nodes.listed["n2"]}))

@@ -1,9 +1,10 @@
-"""Copies of a member's data directory: older ones at its place, and second processes elsewhere."""
+"""A real cluster detects a restored old data directory, and a second process using a copy."""
 
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from statehouse_cluster.membership.admission import StaleDataDirectoryError
@@ -12,36 +13,32 @@ from statehouse_cluster.startup import StartupError
 from tests.helpers.consensus_cluster import Cluster, Node, WordList, free_addresses
 from tests.helpers.waiting import eventually
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "nodes", 3)
-    made.stabilize_leader()
-    made.commit("first")
-    yield made
-    made.close()
+    cluster = Cluster(tmp_path / "nodes", 3)
+    cluster.stabilize_leader()
+    cluster.commit("first")
+    yield cluster
+    cluster.close()
 
 
 def follower(cluster: Cluster) -> str:
     return next(name for name in cluster.nodes if name != cluster.leader().name)
 
 
-@pytest.mark.parametrize("while_it_runs", [False, True])
-def test_an_older_copy_ends_and_says_what_is_safe_to_do(
-    cluster: Cluster, tmp_path: Path, while_it_runs: bool
+@pytest.mark.parametrize("while_running", [False, True])
+def test_restored_copy_stops_with_safe_advice(
+    cluster: Cluster, tmp_path: Path, while_running: bool
 ) -> None:
     name = follower(cluster)
     data, copy = cluster.folder / name, tmp_path / "copy"
     state = data / "state" / "words.json"
     eventually(
-        lambda: state.exists() and WordList(state).words == ["first"], what="nothing to write"
+        lambda: state.exists() and WordList(state).words == ["first"], what="the state on disk"
     )
-    if while_it_runs:
-        # As a snapshot of the disk does: all starts are known, later entries are not.
+    if while_running:
+        # Like a volume snapshot: the copy has all boot IDs but lacks later entries.
         shutil.copytree(data, copy)
     else:
         cluster.kill(name)
@@ -51,18 +48,18 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
     for number in range(5):
         cluster.commit(f"acknowledged{number}")
     words = cluster.leader().machine.words
-    eventually(lambda: cluster.nodes[name].machine.words == words, what="level")
+    eventually(lambda: cluster.nodes[name].machine.words == words, what="catch-up")
     cluster.kill(name)
     leader = cluster.leader().name
     other = next(node for node in cluster.nodes if node != leader)
-    # Whoever leads next must not have to ask the one that led.
+    # The next leader must detect the rollback without asking the previous one.
     cluster.nodes[leader].consensus.transfer(other)
     eventually(lambda: cluster.leader().name == other, what="another leader")
     shutil.rmtree(data)
     shutil.copytree(copy, data)
     for expected in (StaleDataDirectoryError, StartupError):
         restored = cluster.start(name)
-        eventually(lambda node=restored: node.faults, what=f"{name} ends")
+        eventually(lambda node=restored: node.faults, what=f"{name} stops")
         assert isinstance(restored.faults[0], expected)
         assert "is an older copy" in str(restored.faults[0])
         assert f"remove {name} from the cluster" in str(restored.faults[0])
@@ -70,29 +67,29 @@ def test_an_older_copy_ends_and_says_what_is_safe_to_do(
     cluster.commit("on")
 
 
-def put_back(cluster: Cluster, name: str, copy: Path) -> Node:
-    """Starts a stopped node with the copy in place of its data."""
+def restore(cluster: Cluster, name: str, copy: Path) -> Node:
+    """Replace a stopped node's data directory with the copy, and start it."""
     shutil.rmtree(cluster.folder / name)
     shutil.copytree(copy, cluster.folder / name)
     return cluster.start(name)
 
 
-def test_a_copy_of_a_leader_lacks_what_that_had_committed(cluster: Cluster, tmp_path: Path) -> None:
+def test_copy_of_leader_is_detected_by_missing_entries(cluster: Cluster, tmp_path: Path) -> None:
     leader = cluster.leader()
     name, copy = leader.name, tmp_path / "copy"
     shutil.copytree(cluster.folder / name, copy)
     for number in range(5):
         cluster.commit(f"acknowledged{number}")
     others = [node.machine for node in cluster.nodes.values() if node is not leader]
-    eventually(lambda: all(machine.words[5:] for machine in others), what="the others are level")
+    eventually(lambda: all(machine.words[5:] for machine in others), what="catch-up")
     cluster.kill(name)
-    restored = put_back(cluster, name, copy)
-    eventually(lambda: restored.faults, what=f"{name} ends")
-    assert "has acknowledged entry" in str(restored.faults[0])
+    restored = restore(cluster, name, copy)
+    eventually(lambda: restored.faults, what=f"{name} stops")
+    assert "the node acknowledged entry" in str(restored.faults[0])
     cluster.kill(name)
 
 
-def test_a_copy_from_when_a_node_was_alone_does_not_found_a_second_cluster(tmp_path: Path) -> None:
+def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "nodes", 1)
     cluster.commit("first")
     cluster.kill("n1")
@@ -105,15 +102,15 @@ def test_a_copy_from_when_a_node_was_alone_does_not_found_a_second_cluster(tmp_p
     cluster.settle()
     cluster.kill("n1")
     cluster.commit("on")
-    restored = put_back(cluster, "n1", tmp_path / "copy")
-    eventually(lambda: restored.faults, what="n1 ends")
+    restored = restore(cluster, "n1", tmp_path / "copy")
+    eventually(lambda: restored.faults, what="n1 stops")
     assert isinstance(restored.faults[0], StaleDataDirectoryError)
     cluster.kill("n1")
     cluster.commit("further")
     cluster.close()
 
 
-def test_a_second_process_does_not_displace_the_member_and_both_sides_say_so(
+def test_second_process_is_rejected_and_logged_on_both_sides(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     name = follower(cluster)
@@ -122,28 +119,28 @@ def test_a_second_process_does_not_displace_the_member_and_both_sides_say_so(
     cluster.start(name)
     cluster.settle()
     second = Node(tmp_path / "elsewhere", name, {**cluster.peers, name: free_addresses(1)[0]})
-    words = "two processes run with copies of one data directory"
+    message = "two processes are using copies of one data directory"
     others = [node for node in cluster.nodes.values() if node.name != name]
-    eventually(lambda: words in "".join(second.lines), what="the second process says it")
-    eventually(lambda: words in "".join(others[0].lines), what="a member says it")
+    eventually(lambda: message in "".join(second.lines), what="the second process logs it")
+    eventually(lambda: message in "".join(others[0].lines), what="a member logs it")
     cluster.commit("on")
-    true_one = cluster.nodes[name]
-    eventually(lambda: true_one.machine.words[-1] == "on", what="the member goes on")
-    assert not any("lost the connection" in line for line in true_one.lines)
+    original = cluster.nodes[name]
+    eventually(lambda: original.machine.words[-1] == "on", what="the member keeps replicating")
+    assert not any("lost the connection" in line for line in original.lines)
     second.stop()
 
 
-def test_a_node_recognises_its_callers_once_it_is_a_member(cluster: Cluster) -> None:
+def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
     joiner = cluster.join("n4")
     eventually(lambda: joiner.consensus._parts, what="n4 waits")
     leader = cluster.leader()
     leader.consensus.add_member(joiner.peer_address, lambda progress: None)
 
-    def remembers_the_leader() -> bool:
+    def has_verified_leader() -> bool:
         identity = joiner.directory.load()
         assert identity is not None
         return leader.consensus.status().uuid in {disk.uuid for disk in identity.peers}
 
-    eventually(remembers_the_leader, what="n4 knows the disk of the leader")
+    eventually(has_verified_leader, what="n4 has verified the leader")
     cluster.commit("on")
-    eventually(lambda: joiner.machine.words[-1:] == ["on"], what="n4 is level")
+    eventually(lambda: joiner.machine.words[-1:] == ["on"], what="n4 has caught up")

@@ -1,4 +1,4 @@
-"""A new member is given up for its own silence only, and told what keeps it out."""
+"""Tests of adding a member: validation, the catch-up timeout, and cleanup after failures."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ N1 = Member("n1", "uuid-1", "n1:1", "n1:2")
 N4 = Member("n4", "uuid-4", "n4:1", "n4:2")
 
 
-class Snapshots:
-    """Answers `progress` from a list; the last answer stays."""
+class FakeSnapshots:
+    """A fake whose `progress` returns the given values in turn, then repeats the last."""
 
-    def __init__(self, *answers: Progress, problem: str = "") -> None:
-        self.answers = list(answers)
+    def __init__(self, *values: Progress, problem: str = "") -> None:
+        self.values = list(values)
         self.text = problem
 
     def progress(self, name: str) -> Progress:
-        return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        return self.values.pop(0) if len(self.values) > 1 else self.values[0]
 
     def problem(self, name: str) -> str:
         return self.text
@@ -33,7 +33,7 @@ class Snapshots:
 
 @pytest.fixture
 def now(monkeypatch) -> list[float]:
-    """A clock that only `sleep` moves."""
+    """A fake clock that only `sleep` advances."""
     seconds = [0.0]
 
     def sleep(duration_s: float) -> None:
@@ -43,32 +43,32 @@ def now(monkeypatch) -> list[float]:
     return seconds
 
 
-def catch_up(snapshots: Snapshots) -> list[str]:
-    """The phases until n4 is given up."""
+def catch_up(snapshots: FakeSnapshots) -> list[str]:
+    """Return the phases that n4 goes through, followed by the final error message."""
     phases: list[str] = []
     parts = SimpleNamespace(snapshots=snapshots, settings=SimpleNamespace(timing=Timing()))
     raft = SimpleNamespace(call=lambda action: (500, 0))
-    with pytest.raises(MembershipRejectedError) as refusal:
+    with pytest.raises(MembershipRejectedError) as error:
         learner._catch_up(raft, parts, N4, lambda step: phases.append(step.phase))
-    return [*dict.fromkeys(phases), str(refusal.value)]
+    return [*dict.fromkeys(phases), str(error.value)]
 
 
-def test_a_leader_may_take_minutes_to_make_its_copy(now):
-    snapshots = Snapshots(*[Progress("preparing", 0, 0)] * 5000, Progress("snapshot", 0, 900))
-    *phases, refusal = catch_up(snapshots)
+def test_snapshot_preparation_does_not_count_toward_timeout(now):
+    snapshots = FakeSnapshots(*[Progress("preparing", 0, 0)] * 5000, Progress("snapshot", 0, 900))
+    *phases, error = catch_up(snapshots)
     assert phases == ["preparing", "snapshot"]
     assert now[0] > 270
-    assert "made no progress for 30.0 s" in refusal
+    assert "made no progress for 30.0 s" in error
 
 
-def test_a_new_member_without_room_is_refused_at_once(now):
-    *_, refusal = catch_up(Snapshots(Progress("snapshot", 0, 900), problem="5 bytes are free"))
+def test_learner_without_disk_space_is_rejected_immediately(now):
+    *_, error = catch_up(FakeSnapshots(Progress("snapshot", 0, 900), problem="5 bytes are free"))
     assert now[0] == 0
-    assert "n4 cannot take the state of the cluster: 5 bytes are free" in refusal
+    assert "n4 cannot store the cluster's snapshot: 5 bytes are free" in error
 
 
 class BusyRaft:
-    """Answers the first call; later ones wait in `inbox`, and their callers give up."""
+    """Runs the first call. Later calls time out and stay queued in `inbox`."""
 
     def __init__(self, engine):
         self.engine, self.inbox, self.is_busy = engine, [], False
@@ -81,8 +81,8 @@ class BusyRaft:
         return action(self.engine)
 
 
-@pytest.mark.parametrize("others", [{}, {"n4": N4}], ids=["alone", "added by somebody else"])
-def test_a_node_that_a_busy_leader_took_too_late_is_let_go(others, monkeypatch):
+@pytest.mark.parametrize("others", [{}, {"n4": N4}], ids=["alone", "added by another caller"])
+def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
     learners = dict(others)
     engine = SimpleNamespace(
         name="n1",
@@ -94,7 +94,7 @@ def test_a_node_that_a_busy_leader_took_too_late_is_let_go(others, monkeypatch):
         drop_learner=learners.pop,
     )
     reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=9)
-    monkeypatch.setattr(learner, "_look_at", lambda *_: reply)
+    monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
     parts = SimpleNamespace(snapshots=SimpleNamespace(forget=lambda name: None))
     raft = BusyRaft(engine)
     with pytest.raises(TimeoutError):
@@ -105,32 +105,32 @@ def test_a_node_that_a_busy_leader_took_too_late_is_let_go(others, monkeypatch):
     assert learners == others
 
 
-def look_at(node, monkeypatch, *members):
-    """What a leader makes of n4; `members` are those of its log."""
+def validate(node, monkeypatch, *members):
+    """Validate n4 on a leader whose configuration consists of `members`."""
     monkeypatch.setattr(learner, "probe", lambda *_: SimpleNamespace(name="n4", uuid="u4", **node))
     parts = SimpleNamespace(
         identity=SimpleNamespace(cluster_id="c1"),
         hello=lambda _: None,
         settings=SimpleNamespace(certificates=None),
     )
-    return learner._look_at(parts, Configuration(members), "h:1").name
+    return learner._probe_candidate(parts, Configuration(members), "h:1").name
 
 
-def test_a_node_that_takes_itself_for_a_member_is_added_if_its_history_is_the_clusters(monkeypatch):
+def test_node_that_considers_itself_a_member_is_added_only_with_same_history(monkeypatch):
     n1, n2, n3, n4 = (Member(f"n{n}", f"u{n}", "", "") for n in (1, 2, 3, 4))
     node = {"state": "member", "cluster_id": "c1", "members": (n1, n2, n3, n4)}
-    assert look_at(node, monkeypatch, n1, n2, n3) == "n4"
-    with pytest.raises(MembershipRejectedError, match="n4 at h:1 belongs to this cluster already"):
-        look_at(node, monkeypatch, n1, n2, n3, n4)
-    # A copy of n1 has added it, to a cluster that went its own way.
+    assert validate(node, monkeypatch, n1, n2, n3) == "n4"
+    with pytest.raises(MembershipRejectedError, match="n4 at h:1 is already a member"):
+        validate(node, monkeypatch, n1, n2, n3, n4)
+    # A copy of n1 added it to a cluster that has diverged from this one.
     node["members"] = (n1, n4)
     with pytest.raises(
         MembershipRejectedError, match="only a node started with --join and an empty"
     ):
-        look_at(node, monkeypatch, n1, n2, n3)
+        validate(node, monkeypatch, n1, n2, n3)
 
 
-def test_a_name_is_free_once_the_removal_of_its_disk_is_applied():
+def test_name_cannot_be_reused_until_removal_is_applied():
     engine = SimpleNamespace(
         name="n1",
         is_ready=lambda: True,

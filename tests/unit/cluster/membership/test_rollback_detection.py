@@ -1,22 +1,26 @@
-"""A process counts as a member once that member's own address confirms it."""
+"""A new boot ID is accepted only after the process at the member's address confirms it."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
-from statehouse_cluster.disk.incarnation import Boots
+from statehouse_cluster.disk.incarnation import BootHistory
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.membership.rollback_detection import DISKS_MAX, RollbackDetector, reminded
+from statehouse_cluster.membership.rollback_detection import (
+    PEERS_MAX,
+    RollbackDetector,
+    check_own_rollback,
+)
 from statehouse_cluster.network.handshake import Hello, HelloReply
 
-ME = Hello("raft", "n2", "u2", "c1", "n2:1", "n2:2", boots=Boots(1, ("secret",)))
+ME = Hello("raft", "n2", "u2", "c1", "n2:1", "n2:2", boots=BootHistory(1, ("secret",)))
 N1 = Member("n1", "u1", "n1:1", "n1:2")
 NOTHING = (0, 0)
 
 
 def hello(*boots, member=N1, term=1, last_index=9):
-    shown = Boots(len(boots), boots, term, last_index)
-    return Hello("raft", member.name, member.uuid, "c1", "anywhere:1", "", boots=shown)
+    presented = BootHistory(len(boots), boots, term, last_index)
+    return Hello("raft", member.name, member.uuid, "c1", "anywhere:1", "", boots=presented)
 
 
 def reply(uuid="u1", *, owns_boot):
@@ -26,70 +30,70 @@ def reply(uuid="u1", *, owns_boot):
 
 class Node:
     def __init__(self, seen=()):
-        self.inquiries = []
+        self.probes = []
         self.stored = tuple(seen)
-        self.recognition = RollbackDetector(seen, self.inquire, self.remember)
+        self.detector = RollbackDetector(seen, self.send_probe, self.remember)
 
-    def inquire(self, address, question, done):
-        self.inquiries.append((address, question, done))
+    def send_probe(self, address, request, done):
+        self.probes.append((address, request, done))
 
-    def remember(self, disks):
-        self.stored = disks
+    def remember(self, peers):
+        self.stored = peers
 
-    def code(self, shown, member=N1, acknowledged=NOTHING):
-        return self.recognition.check(shown, member, ME, acknowledged)[0]
+    def code(self, presented, member=N1, acknowledged=NOTHING):
+        return self.detector.check(presented, member, ME, acknowledged)[0]
 
     def answer(self, answer):
-        self.inquiries.pop()[2](answer)
+        self.probes.pop()[2](answer)
 
-    def meet(self, shown, member=N1):
-        self.code(shown, member)
+    def verify(self, presented, member=N1):
+        self.code(presented, member)
         self.answer(reply(member.uuid, owns_boot=True))
-        assert self.code(shown, member) == ""
+        assert self.code(presented, member) == ""
 
 
-def test_a_member_is_taken_once_its_address_confirms_it():
+def test_member_is_accepted_after_its_address_confirms_boot_id():
     node = Node()
     assert node.code(hello("a")) == "unconfirmed"
-    address, question, _ = node.inquiries[0]
-    assert (address, question.purpose, question.boot_asked) == ("n1:1", "probe", "a")
-    assert question.boots == Boots(), "no boot id is shown to whoever listens there"
+    address, request, _ = node.probes[0]
+    assert (address, request.purpose, request.boot_asked) == ("n1:1", "probe", "a")
+    assert request.boots == BootHistory(), "a probe must not reveal boot IDs"
     node.answer(reply(owns_boot=True))
     assert node.code(hello("a")) == ""
-    assert node.inquiries == []
-    assert Node(node.stored).code(hello("a")) == "", "it is known after a restart, too"
+    assert node.probes == []
+    assert Node(node.stored).code(hello("a")) == "", "the boot ID is still known after a restart"
 
 
-def test_one_inquiry_at_a_time():
+def test_only_one_probe_per_member_is_in_flight():
     node = Node()
     for boot in "abc":
         assert node.code(hello(boot)) == "unconfirmed"
-    assert len(node.inquiries) == 1
+    assert len(node.probes) == 1
 
 
-@pytest.mark.parametrize("answer", [reply(owns_boot=False), reply("another disk", owns_boot=True)])
-def test_a_process_that_runs_elsewhere_is_told_so_and_never_counts(answer):
+@pytest.mark.parametrize("answer", [reply(owns_boot=False), reply("other UUID", owns_boot=True)])
+def test_process_at_another_address_is_rejected(answer):
     node = Node()
-    node.meet(hello("a"))
+    node.verify(hello("a"))
     for _ in range(3):
         node.code(hello("a", "copy"))
         node.answer(answer)
         assert node.code(hello("a", "copy")) == "two-processes"
         node.answer(answer)
-        assert node.code(hello("a")) == "", "the true one keeps its place"
+        assert node.code(hello("a")) == "", "the real member is still accepted"
 
 
-def test_whoever_uses_its_name_does_not_keep_a_member_out_that_has_started_anew():
+def test_impostor_does_not_lock_out_restarted_member():
     node = Node()
-    node.meet(hello("a"))
+    node.verify(hello("a"))
     assert node.code(hello("a", "b")) == "unconfirmed"
     node.answer(reply(owns_boot=True))
-    assert node.code(hello("a", "stranger")) == "unconfirmed"
+    assert node.code(hello("a", "impostor")) == "unconfirmed"
     node.answer(reply(owns_boot=False))
     assert node.code(hello("a", "b")) == ""
 
 
-def test_an_address_without_an_answer_confirms_nobody():
+def test_failed_probe_confirms_nothing():
     node = Node()
     for _ in range(2):
         assert node.code(hello("a")) == "unconfirmed"
@@ -97,67 +101,70 @@ def test_an_address_without_an_answer_confirms_nobody():
     assert node.code(hello()) == "unconfirmed"
 
 
-def test_what_a_member_acknowledged_before_it_was_recognised_is_not_held_against_it():
+def test_acknowledgements_before_first_verification_are_ignored():
     node = Node()
     node.code(hello("a", last_index=9), acknowledged=(1, 50))
     node.answer(reply(owns_boot=True))
     assert node.code(hello("a", last_index=9), acknowledged=(1, 50)) == ""
 
 
-def test_an_older_copy_at_the_right_address_is_refused_in_words():
+def test_older_copy_at_registered_address_is_rejected():
     node = Node()
-    node.meet(hello("a", "b"))
+    node.verify(hello("a", "b"))
     copy = hello("a", "c")
     node.code(copy)
     node.answer(reply(owns_boot=True))
-    code, text = node.recognition.check(copy, N1, ME, NOTHING)
+    code, text = node.detector.check(copy, N1, ME, NOTHING)
     assert code == "old-copy"
-    assert "start number 2 was not that of this copy" in text
+    assert "different boot ID for start 2" in text
     assert "remove n1 from the cluster, empty its data directory" in text
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_copy_of_the_running_node_lacks_what_it_acknowledged_later(is_stored):
+def test_copy_of_running_node_is_detected_by_missing_entries(is_stored):
     node = Node()
-    node.meet(hello("a"))
+    node.verify(hello("a"))
     if is_stored:
-        node.recognition.note_progress({"u1": (1, 10), "u9": (1, 10)})
+        node.detector.note_progress({"u1": (1, 10), "u9": (1, 10)})
         node = Node(node.stored)
     copy = hello("a", "b")
     node.code(copy)
     node.answer(reply(owns_boot=True))
     assert node.code(copy, acknowledged=NOTHING if is_stored else (1, 10)) == "old-copy"
-    honest = msgspec.structs.replace(copy, boots=Boots(2, ("a", "b"), 1, 10))
-    assert node.code(honest) == ""
+    intact = msgspec.structs.replace(copy, boots=BootHistory(2, ("a", "b"), 1, 10))
+    assert node.code(intact) == ""
 
 
-def test_progress_is_stored_only_when_there_is_some():
+def test_progress_is_persisted_only_when_it_advances():
     node = Node()
-    node.meet(hello("a"))
-    node.recognition.note_progress({"u1": (1, 5)})
+    node.verify(hello("a"))
+    node.detector.note_progress({"u1": (1, 5)})
     stored, node.stored = node.stored, ()
-    node.recognition.note_progress({"u1": (1, 5)})
+    node.detector.note_progress({"u1": (1, 5)})
     assert node.stored == ()
     assert stored[0].acknowledged == 5
 
 
-def test_what_is_remembered_is_bounded():
+def test_number_of_tracked_peers_is_bounded():
     node = Node()
-    for number in range(DISKS_MAX + 5):
+    for number in range(PEERS_MAX + 5):
         member = Member(f"n{number}", f"u{number}", "h:1", "")
-        node.meet(hello("a", member=member), member)
-    assert [disk.uuid for disk in node.stored][:2] == ["u5", "u6"]
-    assert len(node.stored) == DISKS_MAX
+        node.verify(hello("a", member=member), member)
+    assert [peer.uuid for peer in node.stored][:2] == ["u5", "u6"]
+    assert len(node.stored) == PEERS_MAX
 
 
-def test_a_copy_believes_only_who_was_shown_an_earlier_start():
+def test_own_rollback_is_believed_only_with_known_boot_id():
     node = Node()
-    node.meet(hello("a", "b"))
-    node.recognition.remind(N1, ME)
-    address, question, _ = node.inquiries.pop()
-    assert (address, question.purpose, question.boots) == ("n1:1", "probe", Boots())
-    assert "is an older copy" in reminded(hello("a", "c"), question.seen)
-    assert reminded(hello("a", "b", "c"), question.seen) == ""
-    stranger = msgspec.structs.replace(question.seen, first_boot="guess")
-    assert reminded(hello("a", "c"), stranger) == ""
-    assert reminded(hello("a"), msgspec.structs.replace(stranger, first=9, first_boot="")) == ""
+    node.verify(hello("a", "b"))
+    node.detector.report_last_seen(N1, ME)
+    address, request, _ = node.probes.pop()
+    assert (address, request.purpose, request.boots) == ("n1:1", "probe", BootHistory())
+    assert "is an older copy" in check_own_rollback(hello("a", "c"), request.seen)
+    assert check_own_rollback(hello("a", "b", "c"), request.seen) == ""
+    forged = msgspec.structs.replace(request.seen, first_boot="guess")
+    assert check_own_rollback(hello("a", "c"), forged) == ""
+    assert (
+        check_own_rollback(hello("a"), msgspec.structs.replace(forged, first=9, first_boot=""))
+        == ""
+    )

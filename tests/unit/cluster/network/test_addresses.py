@@ -3,7 +3,7 @@ from statehouse_cluster.network.addresses import AddressError, is_numeric, look_
 
 
 @pytest.mark.parametrize(
-    ("text", "address", "number"),
+    ("text", "address", "numeric"),
     [
         ("127.0.0.1:50051", ("127.0.0.1", 50051), True),
         ("[::1]:1", ("::1", 1), True),
@@ -11,9 +11,9 @@ from statehouse_cluster.network.addresses import AddressError, is_numeric, look_
         ("[n1]:7", ("n1", 7), False),
     ],
 )
-def test_an_address_is_host_and_port(text, address, number):
+def test_parse_valid_address(text, address, numeric):
     assert parse(text) == address
-    assert is_numeric(parse(text)) == number
+    assert is_numeric(parse(text)) == numeric
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,12 @@ def test_an_address_is_host_and_port(text, address, number):
         "h:²",
     ],
 )
-def test_what_is_no_address_is_refused_in_words(text):
+def test_invalid_address_is_rejected(text):
     with pytest.raises(AddressError):
         parse(text)
 
 
-def test_a_number_is_found_without_a_resolver_and_an_unusable_name_is_an_os_error():
+def test_look_up_numeric_address_and_invalid_host_name():
     assert look_up(parse("127.0.0.1:5"))[0].sockaddr == ("127.0.0.1", 5)
-    with pytest.raises(OSError, match="cannot be a host name"):
+    with pytest.raises(OSError, match="not a valid host name"):
         look_up(parse("x" * 99 + ":1"))

@@ -1,11 +1,11 @@
-"""Whose a certificate is, also by names that others have given."""
+"""Tests of mapping certificate names to nodes and users, with default and custom patterns."""
 
 from __future__ import annotations
 
 import pytest
-from statehouse_cluster.network.cert_identity import Names, names_in
+from statehouse_cluster.network.cert_identity import IdentityPatterns, names_in
 
-OWN = [
+DEFAULT_CASES = [
     (["statehouse://node/n1"], "node/n1"),
     (["statehouse://user/ada"], "user/ada"),
     (["statehouse://node/n1", "statehouse://node/n1"], "node/n1"),
@@ -17,19 +17,19 @@ OWN = [
 ]
 
 
-@pytest.mark.parametrize(("uris", "owner"), OWN, ids=str)
-def test_without_a_setting_names_are_those_that_secure_gives(uris, owner):
-    assert Names().owner_of([("URI", uri) for uri in uris]) == owner
-    assert Names().owner_of([("DNS", uri) for uri in uris]) == ""
+@pytest.mark.parametrize(("uris", "owner"), DEFAULT_CASES, ids=str)
+def test_default_patterns(uris, owner):
+    assert IdentityPatterns().owner_of([("URI", uri) for uri in uris]) == owner
+    assert IdentityPatterns().owner_of([("DNS", uri) for uri in uris]) == ""
 
 
-def test_a_company_names_nodes_by_their_hosts_and_users_as_it_likes():
-    names = Names("dns:{node}.db.corp, spiffe://corp/people/{user}, cn:svc-{user}")
-    facts = {
+def test_custom_dns_uri_and_common_name_patterns():
+    patterns = IdentityPatterns("dns:{node}.db.corp, spiffe://corp/people/{user}, cn:svc-{user}")
+    certificate = {
         "subject": ((("countryName", "NO"),), (("commonName", "svc-billing"),)),
         "subjectAltName": (("DNS", "billing.corp"),),
     }
-    assert names.owner_of(names_in(facts)) == "user/billing"
+    assert patterns.owner_of(names_in(certificate)) == "user/billing"
     for kind, text, owner in (
         ("DNS", "n1.db.corp", "node/n1"),
         ("DNS", "x.n1.db.corp", ""),
@@ -41,27 +41,27 @@ def test_a_company_names_nodes_by_their_hosts_and_users_as_it_likes():
         ("URI", "statehouse://node/n1", ""),
         ("CN", "n1.db.corp", ""),
     ):
-        assert names.owner_of([(kind, text)]) == owner
+        assert patterns.owner_of([(kind, text)]) == owner
 
 
 @pytest.mark.parametrize(
-    ("patterns", "fault"),
+    ("patterns", "message"),
     [
-        ("spiffe://corp/{user}", "no pattern has {node}"),
-        ("{node}", "is no pattern"),
-        ("dns:db.corp", "is no pattern"),
-        ("dns:{node}.{user}", "is no pattern"),
-        ("dns:{node}.db.corp,", "is no pattern"),
-        ("dns:{node}.corp,dns:{user}.corp", "taken for a node's"),
-        ("cn:{user},cn:node-{node}", "taken for a node's"),
-        ("cn:{node}-db,cn:db-{user}", "taken for a node's"),
+        ("spiffe://corp/{user}", "no pattern contains {node}"),
+        ("{node}", "not a valid pattern"),
+        ("dns:db.corp", "not a valid pattern"),
+        ("dns:{node}.{user}", "not a valid pattern"),
+        ("dns:{node}.db.corp,", "not a valid pattern"),
+        ("dns:{node}.corp,dns:{user}.corp", "overlaps"),
+        ("cn:{user},cn:node-{node}", "overlaps"),
+        ("cn:{node}-db,cn:db-{user}", "overlaps"),
     ],
 )
-def test_patterns_that_would_let_a_user_be_a_node_are_refused(patterns, fault):
-    with pytest.raises(ValueError, match=fault):
-        Names(patterns)
+def test_invalid_or_overlapping_patterns_are_rejected(patterns, message):
+    with pytest.raises(ValueError, match=message):
+        IdentityPatterns(patterns)
 
 
-def test_patterns_that_no_text_fits_both_may_stand_side_by_side():
-    assert Names("spiffe://corp/{user},spiffe://corp/node/{node}")
-    assert Names("dns:{node}.db.corp,cn:{user}.db.corp")
+def test_non_overlapping_patterns_are_accepted():
+    assert IdentityPatterns("spiffe://corp/{user},spiffe://corp/node/{node}")
+    assert IdentityPatterns("dns:{node}.db.corp,cn:{user}.db.corp")

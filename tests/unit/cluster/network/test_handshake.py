@@ -10,11 +10,11 @@ from statehouse_cluster.network.handshake import (
     Hello,
     HelloReply,
     ProtocolVersionError,
+    check_hello,
     decode_hello,
     decode_reply,
     encode_hello,
     encode_reply,
-    judge,
 )
 from statehouse_cluster.network.wire import WireError
 
@@ -34,7 +34,7 @@ def change(struct_, **changes):
 @given(
     st.builds(Hello, st.sampled_from(["raft", "snapshot", "probe"]), NAME, *[TEXT] * 4, NAME, TEXT)
 )
-def test_a_hello_comes_back_as_it_was(hello):
+def test_hello_round_trip(hello):
     assert decode_hello(encode_hello(hello)) == hello
 
 
@@ -50,15 +50,15 @@ def test_a_hello_comes_back_as_it_was(hello):
         st.lists(MEMBER, max_size=4).map(tuple),
     )
 )
-def test_a_reply_comes_back_as_it_was(reply):
+def test_reply_round_trip(reply):
     assert decode_reply(encode_reply(reply)) == reply
 
 
 @given(st.binary(max_size=100), st.data())
-def test_garbage_is_refused_with_a_wire_error_only(garbage, data):
+def test_garbage_raises_only_wire_error(garbage, data):
     hello, reply = encode_hello(HELLO), encode_reply(ME)
-    place = data.draw(st.integers(0, len(hello)))
-    for payload in (garbage, hello[:7] + garbage, hello[:place] + garbage, hello + garbage):
+    length = data.draw(st.integers(0, len(hello)))
+    for payload in (garbage, hello[:7] + garbage, hello[:length] + garbage, hello + garbage):
         for decoder in (decode_hello, decode_reply):
             try:
                 decoded = decoder(payload)
@@ -74,7 +74,7 @@ def test_garbage_is_refused_with_a_wire_error_only(garbage, data):
     ("message", "encode", "decode"),
     [(HELLO, encode_hello, decode_hello), (ME, encode_reply, decode_reply)],
 )
-def test_what_a_later_release_adds_is_passed_over(message, encode, decode):
+def test_fields_added_by_newer_release_are_ignored(message, encode, decode):
     payload = encode(message)
     fields = msgspec.msgpack.decode(payload[7:])
     fields = [[*field, "new"] if field == [0, [], 0, 0] else field for field in fields]
@@ -82,42 +82,49 @@ def test_what_a_later_release_adds_is_passed_over(message, encode, decode):
     assert decode(payload[:7] + longer) == message
 
 
-def test_a_refusal_that_only_a_later_release_knows_is_still_a_refusal():
-    reply = decode_reply(encode_reply(change(ME, ok=False, code="on-holiday", text="not now")))
-    assert (reply.ok, reply.code, reply.text) == (False, "on-holiday", "not now")
+def test_unknown_rejection_code_is_still_a_rejection():
+    reply = decode_reply(encode_reply(change(ME, ok=False, code="future-code", text="not now")))
+    assert (reply.ok, reply.code, reply.text) == (False, "future-code", "not now")
 
 
-def test_another_version_is_told_apart_from_garbage():
+def test_other_protocol_version_is_distinguished_from_garbage():
     payload = bytearray(encode_hello(HELLO))
     payload[5:7] = struct.pack("!H", 9)
     with pytest.raises(ProtocolVersionError, match="version 9"):
         decode_hello(bytes(payload))
 
 
-def test_a_hello_of_too_many_bytes_is_neither_made_nor_read():
+def test_older_protocol_version_names_the_commit_to_upgrade_to():
+    payload = bytearray(encode_hello(HELLO))
+    payload[5:7] = struct.pack("!H", 2)
+    with pytest.raises(ProtocolVersionError, match=r"version 2.*commit 868b382c"):
+        decode_hello(bytes(payload))
+
+
+def test_oversized_hello_is_neither_encoded_nor_decoded():
     many = tuple(Member("n" * 4000, "", "", "") for _ in range(20))
-    with pytest.raises(WireError, match="over"):
+    with pytest.raises(WireError, match="exceeds the limit"):
         encode_reply(change(ME, members=many))
     with pytest.raises(WireError):
         decode_hello(bytes(HELLO_BYTES_MAX + 1))
 
 
-def test_text_that_is_no_unicode_cannot_be_sent():
+def test_invalid_unicode_cannot_be_encoded():
     with pytest.raises(WireError, match="Unicode"):
         encode_hello(change(HELLO, name="\ud800"))
 
 
 @pytest.mark.parametrize("text", ["n2\nERROR forged", "\x1b[2J", "\u202en2", "n2\x7f"])
 @pytest.mark.parametrize("field", ["name", "uuid", "cluster_id", "peer_address", "client_address"])
-def test_text_that_would_steer_a_log_or_a_terminal_is_refused(field, text):
+def test_control_characters_are_rejected(field, text):
     with pytest.raises(WireError, match="malformed"):
         decode_hello(encode_hello(change(HELLO, **{field: text})))
     with pytest.raises(WireError, match="malformed"):
         decode_reply(encode_reply(change(ME, **{field: text})))
 
 
-def test_a_reply_that_says_yes_and_no_is_refused():
-    with pytest.raises(WireError, match="yes and no"):
+def test_reply_with_ok_and_error_code_is_rejected():
+    with pytest.raises(WireError, match="contradicts its code"):
         decode_reply(encode_reply(change(ME, code="removed")))
 
 
@@ -145,8 +152,8 @@ def test_a_reply_that_says_yes_and_no_is_refused():
         ({"purpose": "probe", "target_name": "n3"}, {}, "wrong-name"),
     ],
 )
-def test_a_hello_is_judged_by_who_asks_and_who_answers(hello, me, code):
-    reply = judge(change(HELLO, **hello), change(ME, **me), MEMBERS)
+def test_check_hello_result_codes(hello, me, code):
+    reply = check_hello(change(HELLO, **hello), change(ME, **me), MEMBERS)
     assert (reply.ok, reply.code) == (code == "", code)
     assert bool(reply.text) == (code != "")
     assert (reply.name, reply.uuid) == ("n1", "u1")

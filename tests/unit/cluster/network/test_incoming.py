@@ -1,4 +1,4 @@
-"""While a node waits for its disk, its links hold what peers send."""
+"""Incoming messages are held while the node waits for disk I/O."""
 
 import pytest
 from statehouse_cluster.network.wire import encode, frame
@@ -23,7 +23,7 @@ def terms(peer):
     return [message["term"] for _, message in peer.messages]
 
 
-def test_held_messages_are_seen_at_once_and_handed_on_in_order(peers):
+def test_held_messages_are_peeked_immediately_and_delivered_in_order(peers):
     receiver, sender = peers
     seen = []
     receiver.links.hold(lambda name, message: seen.append((name, message)))

@@ -1,6 +1,7 @@
 import contextlib
 import gc
 import itertools
+import logging
 import os
 import pickle
 import resource
@@ -13,31 +14,31 @@ from statehouse_cluster.interfaces import Member
 from statehouse_cluster.network.connection import WINDOW_BYTES_MAX, is_connected_to_itself
 from statehouse_cluster.network.handshake import encode_hello
 from statehouse_cluster.network.incoming import PENDING_MAX
-from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, Reports
+from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, RateLimitedReport
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, encode, frame
 
 from tests.helpers.peers import Peer, is_closed, linked, raw_link, until
 
 GARBAGE = {
     "an oversized frame": struct.pack("!II", FRAME_BYTES_MAX + 1, 0),
-    "a damaged frame": struct.pack("!II", 3, 0) + b"abc",
-    "no message": frame(b"\xffabc"),
+    "a corrupt frame": struct.pack("!II", 3, 0) + b"abc",
+    "an unknown message": frame(b"\xffabc"),
     "an empty message": frame(b""),
     "a pickle": frame(pickle.dumps({"type": "x_reject"})),
-    "a web request": b"GET / HTTP/1.1\r\nHost: node\r\n\r\n",
+    "an HTTP request": b"GET / HTTP/1.1\r\nHost: node\r\n\r\n",
 }
 
 
 @pytest.fixture
 def peers():
-    made = []
+    started = []
 
     def start(name, **options):
-        made.append(Peer(name, **options))
-        return made[-1]
+        started.append(Peer(name, **options))
+        return started[-1]
 
     yield start
-    for peer in made:
+    for peer in started:
         peer.close()
 
 
@@ -52,8 +53,8 @@ def pair(peers):
 def sockets():
     opened = []
     yield opened
-    for one in opened:
-        one.close()
+    for connection in opened:
+        connection.close()
 
 
 def vote(term):
@@ -81,7 +82,7 @@ def test_messages_arrive_in_order_in_both_directions(pair):
     assert first.links._incoming._links.keys() == {"b"}
 
 
-def test_nothing_is_sent_to_whom_no_link_goes(peers):
+def test_send_fails_until_connected(peers):
     first, second = peers("a"), peers("b")
     assert not first.links.send("b", vote(1))
     first.dial(second)
@@ -89,28 +90,28 @@ def test_nothing_is_sent_to_whom_no_link_goes(peers):
     assert not first.links.is_full("b")
 
 
-def test_a_message_that_is_none_is_an_error_of_the_sender(pair):
+def test_sending_invalid_message_raises_and_keeps_link(pair):
     first, _ = pair
     with pytest.raises(WireError):
         first.links.send("b", {"type": "apply_command"})
     assert first.links.connected == {"b"}
 
 
-def test_a_peer_that_starts_again_is_dialed_again(peers, pair):
+def test_restarted_peer_is_redialed(peers, pair):
     first, second = pair
     second.close()
     until(lambda: first.disconnected == ["b"] and first.closed_by == ["b"], first)
     assert first.links.connected == first.links._incoming._links.keys() == frozenset()
     assert not first.links.send("b", vote(1))
-    again = Peer("b", port=second.port)
-    until(lambda: first.connected == ["b", "b"], first, again)
-    again.dial(first)
+    restarted = Peer("b", port=second.port)
+    until(lambda: first.connected == ["b", "b"], first, restarted)
+    restarted.dial(first)
     first.links.send("b", vote(7))
-    until(lambda: terms(again) == [7], first, again)
-    again.close()
+    until(lambda: terms(restarted) == [7], first, restarted)
+    restarted.close()
 
 
-def test_a_peer_that_moves_is_dialed_at_its_new_address(peers, pair):
+def test_moved_peer_is_dialed_at_new_address(peers, pair):
     first, second = pair
     second.close()
     moved = peers("b")
@@ -118,14 +119,14 @@ def test_a_peer_that_moves_is_dialed_at_its_new_address(peers, pair):
     until(lambda: first.links.connected == {"b"}, first, moved)
 
 
-def test_dialing_what_is_dialed_already_changes_nothing(pair):
+def test_dial_is_idempotent(pair):
     first, second = pair
     first.dial(second)
     assert first.links.connected == {"b"}
     assert first.connected == ["b"]
 
 
-def test_a_large_message_to_a_slow_reader_goes_on_by_itself(pair):
+def test_large_message_to_slow_reader_is_delivered(pair):
     first, second = pair
     assert first.links.send("b", append(4 * 1024 * 1024))
     assert first.links.send("b", vote(9))
@@ -137,13 +138,13 @@ def test_a_large_message_to_a_slow_reader_goes_on_by_itself(pair):
     assert second.messages[1][1] == vote(9)
 
 
-def test_a_full_window_takes_nothing_more_and_loses_nothing(pair):
+def test_full_send_queue_rejects_messages_and_loses_none(pair):
     first, second = pair
     accepted = 0
     while first.links.send("b", append(1024 * 1024)):
         accepted += 1
         first.turn(0)
-        assert accepted < 200, "the window has no end"
+        assert accepted < 200, "the send queue is unbounded"
     link = first.links._outgoing["b"]
     assert WINDOW_BYTES_MAX - 1024 * 1024 - 1024 < link.queued_bytes <= WINDOW_BYTES_MAX
     while first.links.send("b", append(100)):
@@ -154,7 +155,7 @@ def test_a_full_window_takes_nothing_more_and_loses_nothing(pair):
     assert first.links.send("b", vote(1))
 
 
-def test_a_window_is_told_to_be_full_before_anything_is_encoded(pair):
+def test_is_full_reports_full_send_queue(pair):
     first, _ = pair
     link = first.links._outgoing["b"]
     link._connection.queued_bytes = WINDOW_BYTES_MAX
@@ -164,16 +165,16 @@ def test_a_window_is_told_to_be_full_before_anything_is_encoded(pair):
 
 
 def test_late_frames_of_a_replaced_connection_are_dropped(peers, sockets):
-    peer, before = peers("b"), Peer("a")
-    older, _ = raw_link(peer, before.hello())
+    peer, dialer = peers("b"), Peer("a")
+    older, _ = raw_link(peer, dialer.hello())
     sockets.append(older)
     late = frame(encode(vote(66)))
     older.send(frame(encode(vote(1))) + late[:5])
     until(lambda: terms(peer) == [1], peer)
-    newer, reply = raw_link(peer, before.hello())
+    newer, reply = raw_link(peer, dialer.hello())
     sockets.append(newer)
     assert reply.ok
-    # It may be closed already, as it should be.
+    # The peer may already have closed it, which is correct.
     with contextlib.suppress(ConnectionError):
         older.send(late[5:] + late)
     newer.send(frame(encode(vote(2))))
@@ -182,30 +183,30 @@ def test_late_frames_of_a_replaced_connection_are_dropped(peers, sockets):
     assert peer.closed_by == []
     newer.close()
     until(lambda: peer.closed_by == ["a"], peer)
-    before.close()
+    dialer.close()
 
 
-def test_frames_that_wait_unread_when_the_replacement_is_taken_are_dropped(peers, sockets):
-    peer, before = peers("b"), Peer("a")
-    older, _ = raw_link(peer, before.hello())
+def test_unread_frames_of_a_replaced_connection_are_dropped(peers, sockets):
+    peer, dialer = peers("b"), Peer("a")
+    older, _ = raw_link(peer, dialer.hello())
     newer = socket.create_connection(("127.0.0.1", peer.port))
     sockets += [older, newer]
     until(lambda: len(peer.links._incoming._pending) == 1, peer)
-    # Both become readable before the next poll, in this order: they share one batch.
-    newer.sendall(frame(encode_hello(before.hello())))
+    # Both become readable before the next poll, so their events are in one batch, in this order.
+    newer.sendall(frame(encode_hello(dialer.hello())))
     older.sendall(frame(encode(vote(66))))
     until(lambda: is_closed(older), peer)
     newer.sendall(frame(encode(vote(5))))
     until(lambda: peer.messages, peer)
     assert terms(peer) == [5]
-    before.close()
+    dialer.close()
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
 def test_garbage_on_a_link_closes_that_connection_only(pair, sockets, kind, monkeypatch):
     first, second = pair
-    stranger = Peer("c")
-    bad, _ = raw_link(second, stranger.hello())
+    client = Peer("c")
+    bad, _ = raw_link(second, client.hello())
     sockets.append(bad)
     monkeypatch.setattr(pickle, "loads", lambda *_: pytest.fail("a pickle was read"))
     bad.send(GARBAGE[kind])
@@ -214,7 +215,7 @@ def test_garbage_on_a_link_closes_that_connection_only(pair, sockets, kind, monk
     assert second.reports
     first.links.send("b", vote(3))
     until(lambda: terms(second) == [3], *pair)
-    stranger.close()
+    client.close()
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
@@ -231,47 +232,47 @@ def test_garbage_instead_of_a_hello_closes_that_connection_only(pair, sockets, k
     assert first.disconnected == second.disconnected == []
 
 
-def test_who_does_not_wait_for_the_reply_is_closed(peers, sockets):
-    peer, before = peers("b"), Peer("a")
+def test_peer_that_sends_before_the_reply_is_disconnected(peers, sockets):
+    peer, dialer = peers("b"), Peer("a")
     for extra in (frame(encode(vote(1))), b"\0"):
-        connection, _ = raw_link(peer, before.hello(), extra=extra)
+        connection, _ = raw_link(peer, dialer.hello(), extra=extra)
         sockets.append(connection)
         until(lambda connection=connection: is_closed(connection), peer)
     assert peer.messages == []
     assert peer.links._incoming._links.keys() == frozenset()
-    before.close()
+    dialer.close()
 
 
-def test_who_sends_on_a_link_that_is_not_his_to_send_on_is_dialed_again(peers, sockets):
+def test_data_on_send_only_link_causes_redial(peers, sockets):
     dialer = peers("a")
-    answers = peers("b")
-    dialer.dial(answers)
-    until(lambda: dialer.links.connected == {"b"}, dialer, answers)
-    answers.links._incoming._links["a"].send(encode(vote(1)))
-    until(lambda: dialer.disconnected == ["b"], dialer, answers)
+    acceptor = peers("b")
+    dialer.dial(acceptor)
+    until(lambda: dialer.links.connected == {"b"}, dialer, acceptor)
+    acceptor.links._incoming._links["a"].send(encode(vote(1)))
+    until(lambda: dialer.disconnected == ["b"], dialer, acceptor)
     assert dialer.messages == []
-    until(lambda: dialer.links.connected == {"b"}, dialer, answers)
+    until(lambda: dialer.links.connected == {"b"}, dialer, acceptor)
 
 
 @pytest.mark.parametrize(
     ("options", "code"),
     [
         ({"cluster_id": "another"}, "wrong-cluster"),
-        ({"uuid": "of another disk"}, "wrong-uuid"),
+        ({"uuid": "another UUID"}, "wrong-uuid"),
         ({"name": "z"}, "unknown-member"),
         ({"cluster_id": ""}, "not-ready"),
     ],
 )
-def test_who_does_not_belong_is_refused_and_told_why(peers, options, code):
-    stranger, peer = peers(**({"name": "a"} | options)), peers("b")
-    stranger.dial(peer)
-    until(lambda: stranger.refusals, stranger, peer)
-    assert stranger.refusals[0] == ("b", code)
-    assert stranger.links.connected == peer.links._incoming._links.keys() == frozenset()
+def test_non_member_is_rejected_with_code(peers, options, code):
+    client, peer = peers(**({"name": "a"} | options)), peers("b")
+    client.dial(peer)
+    until(lambda: client.refusals, client, peer)
+    assert client.refusals[0] == ("b", code)
+    assert client.links.connected == peer.links._incoming._links.keys() == frozenset()
     assert peer.connected == []
 
 
-def test_who_is_refused_is_taken_as_soon_as_it_is_known(peers):
+def test_rejected_peer_connects_once_it_is_a_member(peers):
     newcomer, peer = peers("d"), peers("b")
     newcomer.dial(peer)
     until(lambda: newcomer.refusals, newcomer, peer)
@@ -279,31 +280,31 @@ def test_who_is_refused_is_taken_as_soon_as_it_is_known(peers):
     until(lambda: newcomer.links.connected == {"b"}, newcomer, peer)
 
 
-def test_a_node_that_answers_under_another_name_is_refused(peers):
+def test_peer_with_wrong_name_is_rejected(peers):
     first, other = peers("a"), peers("c")
     first.links.dial("b", other.address)
     until(lambda: first.refusals, first, other)
     assert first.refusals[0] == ("b", "wrong-name")
 
 
-def test_a_node_that_answers_with_another_disk_is_refused(peers):
+def test_peer_with_wrong_uuid_is_rejected(peers):
     first, second = peers("a"), peers("b")
-    first.links.dial("b", second.address, "the disk it had")
+    first.links.dial("b", second.address, "its previous UUID")
     until(lambda: first.refusals, first, second)
     assert first.refusals[0] == ("b", "wrong-uuid")
     assert first.links.connected == frozenset()
 
 
-def test_a_node_of_another_cluster_is_refused_by_who_dials(peers, monkeypatch):
+def test_dialer_rejects_peer_of_another_cluster(peers, monkeypatch):
     first, second = peers("a"), peers("b", cluster_id="c2")
-    careless = second.admit(second.hello(name="a", uuid="uuid-a"))
-    monkeypatch.setattr(second, "admit", lambda hello: careless)
+    accepting_reply = second.admit(second.hello(name="a", uuid="uuid-a"))
+    monkeypatch.setattr(second, "admit", lambda hello: accepting_reply)
     first.dial(second)
     until(lambda: first.refusals, first, second)
     assert first.refusals[0] == ("b", "wrong-cluster")
 
 
-def test_a_node_does_not_link_with_itself(peers):
+def test_node_does_not_connect_to_itself(peers):
     peer = peers("a")
     peer.links.dial("b", peer.address)
     until(lambda: peer.refusals, peer)
@@ -316,8 +317,8 @@ def test_a_node_does_not_link_with_itself(peers):
     assert not is_connected_to_itself(alone)
 
 
-def test_want_of_descriptors_does_not_end_the_listener(peers, sockets):
-    peer, before = peers("b"), Peer("a")
+def test_listener_survives_descriptor_exhaustion(peers, sockets):
+    peer, dialer = peers("b"), Peer("a")
     waiting = [socket.create_connection(("127.0.0.1", peer.port)) for _ in range(3)]
     sockets += waiting
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -325,19 +326,19 @@ def test_want_of_descriptors_does_not_end_the_listener(peers, sockets):
     os.close(free)
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
     try:
-        until(lambda: any("cannot be accepted" in line for line in peer.reports), peer)
+        until(lambda: any("cannot accept" in line for line in peer.reports), peer)
         for _ in range(5):
             peer.turn(0)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert sum("cannot be accepted" in line for line in peer.reports) == 1, "it rests"
-    connection, reply = raw_link(peer, before.hello())
+    assert sum("cannot accept" in line for line in peer.reports) == 1
+    connection, reply = raw_link(peer, dialer.hello())
     sockets.append(connection)
     assert reply.ok
-    before.close()
+    dialer.close()
 
 
-def test_idle_strangers_neither_stay_nor_keep_peers_out(peers, sockets):
+def test_idle_connections_time_out_and_do_not_block_peers(peers, sockets):
     first, second = peers("a"), peers("b")
     for _ in range(PENDING_MAX + 20):
         sockets.append(socket.create_connection(("127.0.0.1", second.port)))
@@ -347,13 +348,13 @@ def test_idle_strangers_neither_stay_nor_keep_peers_out(peers, sockets):
     until(lambda: first.links.connected == {"b"}, first, second)
     second.ahead_s += 3
     until(lambda: len(second.links._incoming._pending) == 0, second)
-    for one in sockets:
-        one.setblocking(False)
-    until(lambda: all(is_closed(one) for one in sockets), second)
+    for connection in sockets:
+        connection.setblocking(False)
+    until(lambda: all(is_closed(connection) for connection in sockets), second)
     assert second.links._incoming._links.keys() == {"a"}
 
 
-def test_a_flood_from_one_host_does_not_displace_the_connection_of_another(peers, sockets):
+def test_flood_from_one_host_does_not_evict_other_hosts(peers, sockets):
     first, second = peers("a"), peers("b")
     slow = socket.create_connection(("127.0.0.1", second.port))
     sockets.append(slow)
@@ -367,7 +368,7 @@ def test_a_flood_from_one_host_does_not_displace_the_connection_of_another(peers
     until(lambda: second.links._incoming._links.keys() == {"a"}, second)
 
 
-def test_a_listener_that_never_answers_is_given_up_and_tried_again(peers, sockets):
+def test_handshake_timeout_causes_redial(peers, sockets):
     peer = peers("a")
     silent = socket.create_server(("127.0.0.1", 0))
     sockets.append(silent)
@@ -376,23 +377,23 @@ def test_a_listener_that_never_answers_is_given_up_and_tried_again(peers, socket
         accepted = []
         silent.setblocking(False)
 
-        def taken(accepted=accepted):
+        def try_accept(accepted=accepted):
             try:
                 accepted.append(silent.accept()[0])
             except BlockingIOError:
                 return False
             return True
 
-        until(taken, peer)
+        until(try_accept, peer)
         sockets += accepted
         accepted[0].setblocking(False)
         peer.turn()
         peer.ahead_s += 3
-        until(lambda accepted=accepted: is_ended_after_hello(accepted[0]), peer)
-    assert any("no answer to the hello" in line for line in peer.reports)
+        until(lambda accepted=accepted: is_closed_after_hello(accepted[0]), peer)
+    assert any("handshake timed out" in line for line in peer.reports)
 
 
-def is_ended_after_hello(connection):
+def is_closed_after_hello(connection):
     while True:
         try:
             if not connection.recv(65536):
@@ -401,13 +402,13 @@ def is_ended_after_hello(connection):
             return False
 
 
-def test_a_dial_that_hangs_is_given_up(peers, sockets):
+def test_connect_timeout(peers, sockets):
     peer = peers("a")
     full = socket.socket()
     full.bind(("127.0.0.1", 0))
     full.listen(0)
     sockets.append(full)
-    for _ in range(4):  # More than the backlog takes: the kernel answers no further dial.
+    for _ in range(4):  # Overflow the backlog, so that the kernel ignores further connects.
         hanging = socket.socket()
         hanging.setblocking(False)
         hanging.connect_ex(full.getsockname())
@@ -416,17 +417,17 @@ def test_a_dial_that_hangs_is_given_up(peers, sockets):
     for _ in range(3):
         peer.turn()
     peer.ahead_s += 1.5
-    until(lambda: any("no answer to dialing" in line for line in peer.reports), peer)
+    until(lambda: any("connect timed out" in line for line in peer.reports), peer)
 
 
-def test_a_link_over_a_cut_network_is_given_up_after_seconds(pair):
+def test_socket_options(pair):
     dialed = pair[0].links._outgoing["b"]._connection._socket
     assert dialed.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 5000
     assert dialed.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) != 0
     assert dialed.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) != 0
 
 
-def test_a_host_name_is_looked_up_beside_the_thread(peers):
+def test_host_name_is_resolved(peers):
     first, second = peers("a"), peers("b")
     first.links.dial("b", f"localhost:{second.port}")
     until(lambda: first.links.connected == {"b"}, first, second)
@@ -435,7 +436,7 @@ def test_a_host_name_is_looked_up_beside_the_thread(peers):
 @pytest.mark.parametrize(
     "address", ["host.invalid:1", "no address", "127.0.0.1:99999", "x" * 99 + ":1"]
 )
-def test_an_address_that_leads_nowhere_is_reported_once(peers, address):
+def test_unusable_address_is_logged_once(peers, address):
     peer = peers("a")
     peer.links.dial("b", address)
     until(lambda: peer.reports, peer)
@@ -446,7 +447,7 @@ def test_an_address_that_leads_nowhere_is_reported_once(peers, address):
     assert address in peer.reports[0]
 
 
-def test_an_answer_to_a_look_up_that_comes_after_the_drop_is_nobodys(peers):
+def test_dns_result_after_drop_is_ignored(peers):
     first, second = peers("a"), peers("b")
     first.links.dial("b", f"localhost:{second.port}")
     first.links.tick()
@@ -458,7 +459,7 @@ def test_an_answer_to_a_look_up_that_comes_after_the_drop_is_nobodys(peers):
     assert second.links._incoming._links.keys() == frozenset()
 
 
-def test_a_dropped_peer_is_neither_sent_to_nor_heard_nor_called_back_about(pair):
+def test_drop_closes_both_links_without_callbacks(pair):
     first, second = pair
     first.links.drop("b")
     until(lambda: second.disconnected == ["a"] and second.closed_by == ["a"], *pair)
@@ -466,7 +467,7 @@ def test_a_dropped_peer_is_neither_sent_to_nor_heard_nor_called_back_about(pair)
     assert first.disconnected == first.closed_by == []
 
 
-def test_a_peer_dropped_by_a_message_sends_no_other(pair):
+def test_drop_in_callback_stops_delivery(pair):
     first, second = pair
     second.react = lambda name, message: second.links.drop(name)
     for term in range(5):
@@ -475,7 +476,7 @@ def test_a_peer_dropped_by_a_message_sends_no_other(pair):
     assert terms(second) == [0]
 
 
-def test_links_closed_within_a_callback_end_quietly(pair):
+def test_close_in_callback_is_safe(pair):
     first, second = pair
     second.react = lambda name, message: second.links.close()
     for term in range(5):
@@ -485,11 +486,11 @@ def test_links_closed_within_a_callback_end_quietly(pair):
     second.turn()
 
 
-def test_a_send_to_a_peer_that_just_died_calls_nobody_back(pair):
+def test_send_to_dead_peer_invokes_no_callback(pair):
     first, second = pair
     inbound = second.links._incoming._links["a"]._socket
     inbound.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    second.links.drop("a")  # A reset: the next write of the first fails at once.
+    second.links.drop("a")  # Sends a TCP reset, so the next write fails immediately.
     for term in range(3):
         first.links.send("b", vote(term))
     assert first.disconnected == []
@@ -497,33 +498,33 @@ def test_a_send_to_a_peer_that_just_died_calls_nobody_back(pair):
     until(lambda: first.links.connected == {"b"}, *pair)
 
 
-def test_a_snapshot_socket_is_handed_over_blocking_with_its_reply_sent(peers, sockets):
+def test_snapshot_socket_is_passed_on_blocking_after_reply(peers, sockets):
     peer, fetcher = peers("b"), Peer("a")
     connection, reply = raw_link(peer, fetcher.hello(purpose="snapshot", snapshot_id="s1"))
     sockets.append(connection)
     assert reply.ok
-    handed, hello = peer.fetchers[0]
+    stream, hello = peer.fetchers[0]
     assert hello.snapshot_id == "s1"
-    assert handed.getblocking()
-    handed.sendall(b"the file")
+    assert stream.getblocking()
+    stream.sendall(b"the file")
     connection.setblocking(True)
     assert connection.recv(100) == b"the file"
     assert peer.links._incoming._links.keys() == frozenset()
     fetcher.close()
 
 
-def test_a_stranger_gets_no_snapshot(peers, sockets):
-    peer, stranger = peers("b"), Peer("z")
-    connection, reply = raw_link(peer, stranger.hello(purpose="snapshot"))
+def test_non_member_cannot_request_snapshot(peers, sockets):
+    peer, client = peers("b"), Peer("z")
+    connection, reply = raw_link(peer, client.hello(purpose="snapshot"))
     sockets.append(connection)
     assert (reply.ok, reply.code) == (False, "unknown-member")
     assert peer.fetchers == []
-    stranger.close()
+    client.close()
 
 
-def test_noise_is_counted_not_written():
+def test_log_lines_are_deduplicated_and_rate_limited():
     lines, now = [], [0.0]
-    report = Reports(lines.append, lambda: now[0])
+    report = RateLimitedReport(lines.append, lambda: now[0])
     for second in range(50):
         now[0] = second
         report("connection from 10.0.0.9:{second}: garbage", "10.0.0.9 garbage")
@@ -533,49 +534,60 @@ def test_noise_is_counted_not_written():
     assert len(lines) == REPORTS_MAX
     now[0] += REPEAT_S
     report("connection from 10.0.0.9:50: garbage", "10.0.0.9 garbage")
-    assert lines[-1].endswith("garbage (11 more lines about peers were left out)")
+    assert lines[-1].endswith("garbage (11 more lines about peers were suppressed)")
 
 
-def test_a_closed_connection_is_freed_at_once(peers):
-    peer, stranger = peers("b"), Peer("a")
+def test_closed_connection_is_freed_without_garbage_collection(peers):
+    peer, client = peers("b"), Peer("a")
     gc.disable()
     try:
-        link, _ = raw_link(peer, stranger.hello())
+        link, _ = raw_link(peer, client.hello())
         connection = weakref.ref(peer.links._incoming._links["a"])
         link.close()
         until(lambda: peer.closed_by == ["a"], peer)
         assert connection() is None
     finally:
         gc.enable()
-        stranger.close()
+        client.close()
 
 
-def test_three_peers_survive_that_one_of_them_comes_and_goes(peers):
+def test_three_peers_survive_repeated_restarts_of_one(peers):
     first, second = peers("a"), peers("b")
     linked(first, second)
     port = 0
     for round_number in range(4):
         third = Peer("c", port=port)
         port = third.port
-        for one, other in itertools.permutations((first, second, third), 2):
-            one.dial(other)
-        everyone = (first, second, third)
+        for dialer, other in itertools.permutations((first, second, third), 2):
+            dialer.dial(other)
+        all_peers = (first, second, third)
         until(
-            lambda everyone=everyone: all(len(p.links.connected) == 2 for p in everyone), *everyone
+            lambda all_peers=all_peers: all(len(p.links.connected) == 2 for p in all_peers),
+            *all_peers,
         )
         assert first.links.send("c", vote(round_number))
-        until(lambda third=third, n=round_number: terms(third) == [n], *everyone)
+        until(lambda third=third, n=round_number: terms(third) == [n], *all_peers)
         third.close()
         until(lambda: "c" not in first.links.connected | second.links.connected, first, second)
     assert "b" in first.links.connected
 
 
-def test_no_descriptor_is_left_over(peers):
+def test_no_descriptor_leak(peers):
     before = len(os.listdir("/proc/self/fd"))
     first, second = Peer("a"), Peer("b")
     linked(first, second)
     first.close()
     second.turn()
     second.close()
-    # What other tests have left may end meanwhile.
+    # Descriptors left by other tests may be closed in the meantime.
     assert len(os.listdir("/proc/self/fd")) <= before
+
+
+def test_connections_and_handshakes_are_logged_at_debug_level(peers, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("statehouse"), "propagate", True)
+    caplog.set_level(logging.DEBUG, "statehouse.cluster.network")
+    first, second = peers("a"), peers("b")
+    linked(first, second)
+    assert f"dialing b at {second.address}" in caplog.text
+    assert "raft hello from a" in caplog.text
+    assert "b accepted the hello" in caplog.text

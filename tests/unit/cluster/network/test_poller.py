@@ -4,7 +4,7 @@ import threading
 import time
 
 import pytest
-from statehouse_cluster.network.poller import ERROR, READ, WRITE, Poller, Wakeup, offload
+from statehouse_cluster.network.poller import READ, WRITE, Poller, Wakeup, offload
 
 from tests.helpers.waiting import eventually
 
@@ -24,7 +24,7 @@ def pair():
         end.close()
 
 
-def test_what_can_be_read_or_written_is_told_until_it_is_done(poller, pair):
+def test_polling_is_level_triggered(poller, pair):
     seen = []
     poller.subscribe(pair[0].fileno(), lambda _, mask: seen.append(mask), READ)
     poller.poll(0)
@@ -40,15 +40,15 @@ def test_what_can_be_read_or_written_is_told_until_it_is_done(poller, pair):
     assert len(seen) == 3
 
 
-def test_the_other_side_going_away_is_told_without_asking(poller, pair):
+def test_peer_close_is_reported_as_readable(poller, pair):
     seen = []
-    poller.subscribe(pair[0].fileno(), lambda _, mask: seen.append(mask), WRITE)
+    poller.subscribe(pair[0].fileno(), lambda _, mask: seen.append(mask), READ)
     pair[1].close()
     poller.poll(1)
-    assert seen[0] & ERROR
+    assert seen == [READ]
 
 
-def test_a_callback_removed_within_a_batch_is_not_called(poller, pair):
+def test_callback_removed_within_batch_is_not_called(poller, pair):
     seen = []
 
     def remove_the_other(descriptor, _):
@@ -63,7 +63,7 @@ def test_a_callback_removed_within_a_batch_is_not_called(poller, pair):
     assert len(seen) == 1
 
 
-def test_a_reused_number_does_not_get_the_event_of_the_file_before(poller, pair):
+def test_reused_descriptor_does_not_get_stale_event(poller, pair):
     seen = []
 
     def replace_the_other(descriptor, _):
@@ -73,7 +73,7 @@ def test_a_reused_number_does_not_get_the_event_of_the_file_before(poller, pair)
         other.close()
         fresh = socket.socket()
         sockets.append(fresh)
-        assert fresh.fileno() == number, "the kernel gives the lowest free number"
+        assert fresh.fileno() == number, "the kernel allocates the lowest free descriptor"
         poller.subscribe(number, lambda *_: seen.append("fresh"), READ)
         seen.append("old")
 
@@ -82,16 +82,16 @@ def test_a_reused_number_does_not_get_the_event_of_the_file_before(poller, pair)
         poller.subscribe(end.fileno(), replace_the_other, WRITE)
     poller.poll(1)
     assert seen == ["old"]
-    for one in sockets:
-        poller.unsubscribe(one.fileno())
-        one.close()
+    for connection in sockets:
+        poller.unsubscribe(connection.fileno())
+        connection.close()
 
 
-def test_unsubscribing_what_is_closed_or_unknown_does_nothing(poller):
-    one = socket.socket()
-    number = one.fileno()
+def test_unsubscribe_closed_or_unknown_descriptor_does_nothing(poller):
+    connection = socket.socket()
+    number = connection.fileno()
     poller.subscribe(number, lambda *_: None, READ)
-    one.close()
+    connection.close()
     poller.unsubscribe(number)
     poller.unsubscribe(number)
 
@@ -104,7 +104,7 @@ def test_subscribing_again_replaces_the_callback(poller, pair):
     assert seen == ["second"]
 
 
-def test_an_error_of_a_callback_reaches_the_owner(poller, pair):
+def test_callback_exception_propagates(poller, pair):
     def fail(*_):
         raise RuntimeError("from the callback")
 
@@ -113,7 +113,7 @@ def test_an_error_of_a_callback_reaches_the_owner(poller, pair):
         poller.poll(1)
 
 
-def test_many_sets_before_a_poll_make_one_call(poller):
+def test_wakeups_are_coalesced(poller):
     calls = []
     wakeup = Wakeup(poller, lambda: calls.append(1))
     threads = [threading.Thread(target=wakeup.set) for _ in range(5)]
@@ -127,7 +127,7 @@ def test_many_sets_before_a_poll_make_one_call(poller):
     wakeup.close()
 
 
-def test_a_set_during_the_call_wakes_again(poller):
+def test_set_during_callback_wakes_again(poller):
     calls = []
 
     def on_wake():
@@ -143,7 +143,7 @@ def test_a_set_during_the_call_wakes_again(poller):
     wakeup.close()
 
 
-def test_a_set_from_another_thread_ends_a_long_wait(poller):
+def test_set_from_another_thread_interrupts_poll(poller):
     calls = []
     wakeup = Wakeup(poller, lambda: calls.append(1))
     waiter = threading.Thread(target=poller.poll, args=(30.0,))
@@ -155,11 +155,11 @@ def test_a_set_from_another_thread_ends_a_long_wait(poller):
     wakeup.close()
 
 
-def test_a_set_after_the_end_touches_no_file_of_somebody_else(poller):
+def test_set_after_close_does_not_write_to_reused_descriptor(poller):
     wakeup = Wakeup(poller, lambda: None)
     wakeup.close()
     wakeup.close()
-    reader, writer = os.pipe()
+    reader, writer = os.pipe()  # Reuses the descriptors of the closed wakeup.
     wakeup.set()
     os.set_blocking(reader, False)
     with pytest.raises(BlockingIOError):
@@ -168,44 +168,44 @@ def test_a_set_after_the_end_touches_no_file_of_somebody_else(poller):
     os.close(writer)
 
 
-def test_work_runs_beside_until_it_has_ended(poller):
-    wakeup, may_end, attended = Wakeup(poller, lambda: None), threading.Event(), []
+def test_offload_keeps_serving_and_propagates_exception(poller):
+    wakeup, may_finish, serving_threads = Wakeup(poller, lambda: None), threading.Event(), []
 
-    def attend():
-        attended.append(threading.get_ident())
-        if len(attended) == 3:
-            may_end.set()
+    def serve():
+        serving_threads.append(threading.get_ident())
+        if len(serving_threads) == 3:
+            may_finish.set()
         poller.poll(0.01)
-        return len(attended) < 5
+        return len(serving_threads) < 5
 
     def work():
-        assert may_end.wait(30)
-        assert attended == [threading.main_thread().ident] * len(attended)
+        assert may_finish.wait(30)
+        assert serving_threads == [threading.main_thread().ident] * len(serving_threads)
         raise OSError("the disk")
 
     with pytest.raises(OSError, match="the disk"):
-        offload(wakeup, work, attend)
-    assert 3 <= len(attended) <= 5
+        offload(wakeup, work, serve)
+    assert 3 <= len(serving_threads) <= 5
     wakeup.close()
 
 
-def test_nobody_closes_the_files_of_work_that_runs(poller):
-    wakeup, ended = Wakeup(poller, lambda: None), []
+def test_offload_waits_for_work_when_serve_raises(poller):
+    wakeup, finished = Wakeup(poller, lambda: None), []
 
-    def attend():
+    def serve():
         raise KeyError("a callback")
 
     def work():
-        time.sleep(0.05)  # So that the error comes first.
-        ended.append(True)
+        time.sleep(0.05)  # Let the callback raise first.
+        finished.append(True)
 
     with pytest.raises(KeyError, match="a callback"):
-        offload(wakeup, work, attend)
-    assert ended == [True]
+        offload(wakeup, work, serve)
+    assert finished == [True]
     wakeup.close()
 
 
-def test_no_descriptor_is_left_over():
+def test_no_descriptor_leak():
     before = len(os.listdir("/proc/self/fd"))
     poller = Poller()
     Wakeup(poller, lambda: None).close()

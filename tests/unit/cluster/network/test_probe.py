@@ -8,7 +8,7 @@ import pytest
 from statehouse_cluster.network.addresses import Resolver, parse
 from statehouse_cluster.network.handshake import encode_hello, encode_reply
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
-from statehouse_cluster.network.probe import Inquiries, ProbeError, open_stream, probe
+from statehouse_cluster.network.probe import BackgroundProber, ProbeError, open_stream, probe
 from statehouse_cluster.network.wire import frame
 
 from tests.helpers.peers import Peer
@@ -16,7 +16,7 @@ from tests.helpers.waiting import eventually
 
 
 @pytest.fixture
-def stranger():
+def outsider():
     peer = Peer("z", cluster_id="")
     yield peer.hello()
     peer.close()
@@ -24,7 +24,7 @@ def stranger():
 
 @pytest.fixture
 def served():
-    """A peer that serves on a thread of its own, as the raft thread does."""
+    """A peer that runs its event loop on its own thread, like the Raft thread."""
     peer, stop = Peer("a"), threading.Event()
 
     def serve():
@@ -61,19 +61,19 @@ def answering(data, *, then_close=True):
         thread.join()
 
 
-def test_anybody_may_ask_who_is_there(served, stranger):
-    reply = probe(served.address, stranger, 5.0)
+def test_non_member_can_probe(served, outsider):
+    reply = probe(served.address, outsider, 5.0)
     assert (reply.ok, reply.name, reply.uuid, reply.cluster_id) == (True, "a", "uuid-a", "c1")
     assert [member.name for member in reply.members] == ["a", "b", "c"]
     assert served.links._incoming._links.keys() == frozenset()
 
 
-def test_a_probe_at_an_address_that_is_somebody_elses_is_refused(served, stranger):
-    reply = probe(served.address, msgspec.structs.replace(stranger, target_name="b"), 5.0)
+def test_probe_for_wrong_name_is_rejected(served, outsider):
+    reply = probe(served.address, msgspec.structs.replace(outsider, target_name="b"), 5.0)
     assert (reply.ok, reply.code) == (False, "wrong-name")
 
 
-def test_a_stream_carries_bytes_after_its_hello(served):
+def test_stream_carries_bytes_after_handshake(served):
     member = Peer("b")
     connection, reply = open_stream(served.address, member.hello(purpose="snapshot"), 5.0)
     assert reply.ok
@@ -85,50 +85,50 @@ def test_a_stream_carries_bytes_after_its_hello(served):
     member.close()
 
 
-def test_nobody_there_is_a_failed_probe(stranger):
+def test_refused_connection_raises_probe_error(outsider):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(ProbeError, match=f"127.0.0.1:{port}"):
-        probe(f"127.0.0.1:{port}", stranger, 1.0)
+        probe(f"127.0.0.1:{port}", outsider, 1.0)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host.invalid:5"])
-def test_an_address_that_leads_nowhere_is_a_failed_probe(address, stranger):
+def test_unusable_address_raises_probe_error(address, outsider):
     with pytest.raises(ProbeError, match=address):
-        probe(address, stranger, 1.0)
+        probe(address, outsider, 1.0)
 
 
 @pytest.mark.parametrize(
-    ("data", "what"),
+    ("data", "message"),
     [
         (b"", "closed before a reply"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "over the limit"),
-        (frame(b"abc"), "no hello"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "exceeds the limit"),
+        (frame(b"abc"), "invalid hello"),
         (struct.pack("!II", 3, 1) + b"abc", "checksum"),
         (frame(b"SHPP\x02" + struct.pack("!H", 7)), "version 7"),
     ],
 )
-def test_an_answer_of_something_else_is_a_failed_probe(data, what, stranger):
-    with answering(data) as address, pytest.raises(ProbeError, match=what):
-        probe(address, stranger, 5.0)
+def test_invalid_reply_raises_probe_error(data, message, outsider):
+    with answering(data) as address, pytest.raises(ProbeError, match=message):
+        probe(address, outsider, 5.0)
 
 
-def test_more_than_a_reply_is_a_failed_probe(stranger):
+def test_data_after_reply_raises_probe_error(outsider):
     peer = Peer("a")
-    reply = frame(encode_reply(peer.admit(stranger)))
+    reply = frame(encode_reply(peer.admit(outsider)))
     peer.close()
-    for extra in (b"\0", frame(encode_hello(stranger))):
-        with answering(reply + extra) as address, pytest.raises(ProbeError, match="more than"):
-            probe(address, stranger, 5.0)
+    for extra in (b"\0", frame(encode_hello(outsider))):
+        with answering(reply + extra) as address, pytest.raises(ProbeError, match="unexpected"):
+            probe(address, outsider, 5.0)
 
 
-def test_silence_is_a_failed_probe_when_its_time_is_over(stranger):
+def test_timeout_raises_probe_error(outsider):
     with answering(b"", then_close=False) as address, pytest.raises(ProbeError, match="timed out"):
-        probe(address, stranger, 0.2)
+        probe(address, outsider, 0.2)
 
 
-def test_a_machine_without_threads_left_gets_no_answer_and_goes_on(stranger, monkeypatch):
-    poller, said = Poller(), []
+def test_thread_exhaustion_is_reported_through_callback(outsider, monkeypatch):
+    poller, errors = Poller(), []
     jobs = BackgroundJobs(poller)
 
     def start(thread):
@@ -136,10 +136,10 @@ def test_a_machine_without_threads_left_gets_no_answer_and_goes_on(stranger, mon
 
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
-        Inquiries(jobs, None).ask("host:1", stranger, said.append)
-        Resolver(jobs).resolve(parse("host:1"), lambda found, why: said.append(why))
-    assert said == []
+        BackgroundProber(jobs, None).submit("host:1", outsider, errors.append)
+        Resolver(jobs).resolve(parse("host:1"), lambda endpoints, error: errors.append(error))
+    assert errors == []
     poller.poll(0)
-    assert said == ["can't start new thread"] * 2
+    assert errors == ["can't start new thread"] * 2
     jobs.close()
     poller.close()

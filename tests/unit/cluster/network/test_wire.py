@@ -35,8 +35,8 @@ def append_entries(draw):
         "prevLogIdx": previous,
         "prevLogTerm": None if previous is None else draw(st.integers(0, min([*terms, 2**64 - 1]))),
         "entries": [
-            (payload, previous + place, term)
-            for place, (payload, term) in enumerate(zip(payloads, terms, strict=True), 1)
+            (payload, previous + offset, term)
+            for offset, (payload, term) in enumerate(zip(payloads, terms, strict=True), 1)
         ],
     }
 
@@ -94,15 +94,15 @@ VOTE = {
 
 
 @given(MESSAGES)
-def test_a_message_comes_back_as_it_was(message):
+def test_message_round_trip(message):
     assert decode(encode(message)) == message
 
 
 @given(MESSAGES, st.data())
-def test_a_changed_message_is_refused_or_is_another_message_in_its_one_encoding(message, data):
+def test_bit_flip_is_rejected_or_decodes_canonically(message, data):
     payload = bytearray(encode(message))
-    place = data.draw(st.integers(0, len(payload) - 1))
-    payload[place] ^= 1 << data.draw(st.integers(0, 7))
+    offset = data.draw(st.integers(0, len(payload) - 1))
+    payload[offset] ^= 1 << data.draw(st.integers(0, 7))
     try:
         other = decode(bytes(payload))
     except WireError:
@@ -112,25 +112,25 @@ def test_a_changed_message_is_refused_or_is_another_message_in_its_one_encoding(
 
 
 @given(MESSAGES, st.data())
-def test_a_message_cut_short_or_drawn_out_is_refused_or_in_its_one_encoding(message, data):
-    whole = encode(message)
-    length = data.draw(st.integers(0, len(whole) - 1))
-    for payload in (whole[:length], whole + data.draw(st.binary(min_size=1, max_size=9))):
+def test_truncated_or_extended_message_is_rejected_or_decodes_canonically(message, data):
+    encoded = encode(message)
+    length = data.draw(st.integers(0, len(encoded) - 1))
+    for payload in (encoded[:length], encoded + data.draw(st.binary(min_size=1, max_size=9))):
         try:
             assert encode(decode(payload)) == payload
         except WireError:
             continue
-        assert message["type"] == "x_snap_offer", "only a text may end anywhere"
+        assert message["type"] == "x_snap_offer", "only a snapshot ID has a variable length"
 
 
 @given(st.binary(max_size=200), st.integers(0, 12))
-def test_garbage_is_refused_with_a_wire_error_only(garbage, kind):
+def test_garbage_message_raises_only_wire_error(garbage, kind):
     for payload in (garbage, bytes([kind]) + garbage):
         with contextlib.suppress(WireError):
             assert encode(decode(payload)) == payload
 
 
-def test_every_message_type_has_a_round_trip_here():
+def test_round_trip_test_covers_every_message_type():
     assert {schema.type for schema in wire.SCHEMAS} == {
         *("next_node_idx", "request_vote", "response_vote", "x_reject"),
         *("x_prevote", "x_prevote_ok", "x_timeout_now", "x_snap_offer"),
@@ -159,13 +159,13 @@ def test_every_message_type_has_a_round_trip_here():
         (VOTE, {"type": ["request_vote"]}),
     ],
 )
-def test_a_message_outside_the_schema_cannot_be_sent(message, change):
+def test_message_outside_schema_cannot_be_encoded(message, change):
     with pytest.raises(WireError):
         encode(message | change)
 
 
 @pytest.mark.parametrize("missing", [*APPEND])
-def test_a_message_that_lacks_a_field_cannot_be_sent(missing):
+def test_message_with_missing_field_cannot_be_encoded(missing):
     with pytest.raises(WireError):
         encode({name: value for name, value in APPEND.items() if name != missing})
 
@@ -173,7 +173,7 @@ def test_a_message_that_lacks_a_field_cannot_be_sent(missing):
 @pytest.mark.parametrize(
     "name", [b"", b"..", b"/etc", b"1-1-0000000g", b"1-1-00000000\n", b"1-1-00000000/..", b"\xff"]
 )
-def test_what_names_a_snapshot_can_name_no_other_folder(name):
+def test_snapshot_id_cannot_contain_a_path(name):
     offer = {"type": "x_snap_offer", "x_term": 1, "term": 1, "snap_index": 1, "snap_term": 1}
     offer |= {"x_round": 1, "snapshot_id": "1-1-00000000"}
     assert decode(encode(offer)) == offer
@@ -181,14 +181,14 @@ def test_what_names_a_snapshot_can_name_no_other_folder(name):
         decode(encode(offer).removesuffix(b"1-1-00000000") + name)
 
 
-def test_a_count_of_entries_that_cannot_be_is_refused_before_any_is_read():
+def test_impossible_entry_count_is_rejected_early():
     payload = bytearray(encode(APPEND | {"entries": []}))
     payload[-4:] = b"\xff\xff\xff\xff"
-    with pytest.raises(WireError, match="more entries"):
+    with pytest.raises(WireError, match="entry count exceeds"):
         decode(bytes(payload))
 
 
-def test_a_pickle_never_runs(monkeypatch):
+def test_pickle_is_never_loaded(monkeypatch):
     def unpickle(*_):
         raise AssertionError("a pickle was read")
 
@@ -198,7 +198,7 @@ def test_a_pickle_never_runs(monkeypatch):
 
 
 @given(st.lists(st.binary(max_size=300), max_size=6), st.lists(st.integers(1, 80), max_size=40))
-def test_frames_come_out_whole_however_the_bytes_are_cut(payloads, sizes):
+def test_frames_are_reassembled_from_any_split(payloads, sizes):
     stream = b"".join(frame(payload) for payload in payloads)
     reader, received = FrameReader(), []
     for size in sizes:
@@ -210,33 +210,33 @@ def test_frames_come_out_whole_however_the_bytes_are_cut(payloads, sizes):
 
 
 @given(st.binary(max_size=200))
-def test_a_stream_of_garbage_is_refused_with_a_wire_error_only(garbage):
+def test_garbage_stream_raises_only_wire_error(garbage):
     with contextlib.suppress(WireError):
         FrameReader(1000).feed(garbage)
 
 
-def test_an_oversized_frame_is_refused_by_its_header_alone():
+def test_oversized_frame_is_rejected_by_its_header():
     reader = FrameReader()
-    with pytest.raises(WireError, match="over the limit"):
+    with pytest.raises(WireError, match="exceeds the limit"):
         reader.feed(struct.pack("!II", FRAME_BYTES_MAX + 1, 0))
     assert reader.buffered_bytes == 8
 
 
-def test_the_largest_frame_passes_and_one_byte_more_cannot_be_made():
+def test_frame_size_limit():
     payload = bytes(FRAME_BYTES_MAX)
     assert FrameReader().feed(frame(payload)) == [payload]
-    with pytest.raises(WireError, match="over"):
+    with pytest.raises(WireError, match="exceeds the limit"):
         frame(payload + b"x")
 
 
-def test_a_frame_with_one_flipped_bit_is_refused():
+def test_frame_with_bit_flip_is_rejected():
     framed = bytearray(frame(b"payload"))
     framed[-1] ^= 1
     with pytest.raises(WireError, match="checksum"):
         FrameReader().feed(bytes(framed))
 
 
-def test_the_layout_of_a_frame_and_a_message_is_the_written_one():
+def test_frame_and_message_byte_layout():
     payload = encode({"type": "response_vote", "x_term": 1, "term": 2})
     assert payload == b"\x04" + struct.pack("!QQ", 1, 2)
     assert frame(payload) == struct.pack("!II", 17, zlib.crc32(payload)) + payload

@@ -31,42 +31,42 @@ def test_a_manifest_reads_back():
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "../x", "/etc/x", "a/b", ".hidden", "a\0b", "a\nb", "x" * 201, "ä"]
 )
-def test_a_name_that_could_leave_the_directory_is_refused(name):
+def test_a_name_that_could_leave_the_directory_is_rejected(name):
     with pytest.raises(WireError, match="no file name"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile(name, 1),))))
 
 
 @pytest.mark.parametrize("size_bytes", [-1, 2**60 + 1, 2**64 - 1])
-def test_an_impossible_size_is_refused(size_bytes):
+def test_an_impossible_size_is_rejected(size_bytes):
     with pytest.raises(WireError, match=f"has {size_bytes} bytes"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile("a", size_bytes),))))
 
 
-def test_a_name_given_twice_is_refused():
+def test_a_name_given_twice_is_rejected():
     with pytest.raises(WireError, match="names a file twice"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile("a", 1), SnapshotFile("a", 2)))))
 
 
-def test_more_files_than_a_disk_should_get_are_refused():
+def test_more_files_than_a_disk_should_get_are_rejected():
     files = tuple(SnapshotFile(str(number), 0) for number in range(FILES_MAX + 1))
     with pytest.raises(WireError, match="has 65537 files"):
         decode_manifest(payload_of(Manifest(ID, files)))
 
 
 @pytest.mark.parametrize("problem", ["a\nb", "\x1b[2J", "x" * 301])
-def test_a_problem_that_could_forge_lines_is_refused(problem):
+def test_a_problem_that_could_forge_lines_is_rejected(problem):
     with pytest.raises(WireError, match="printable line"):
         decode_request(payload_of(Request(0, problem)))
 
 
 @pytest.mark.parametrize("offset_bytes", [-1, 2**64 - 1])
-def test_an_impossible_offset_is_refused(offset_bytes):
+def test_an_impossible_offset_is_rejected(offset_bytes):
     with pytest.raises(WireError, match="requested from byte"):
         decode_request(payload_of(Request(offset_bytes)))
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", msgspec.msgpack.encode([ID, 5]), b"\x91" * 9000])
-def test_garbage_is_refused(payload):
+def test_garbage_is_rejected(payload):
     for decode in (decode_manifest, decode_request):
         with pytest.raises(WireError, match="malformed"):
             decode(payload)

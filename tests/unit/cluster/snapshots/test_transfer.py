@@ -113,7 +113,7 @@ def test_only_a_transfer_that_gets_further_counts_as_progress(leader, follower):
         restarted = SnapshotNode("n2")
         leader.offer(restarted)
         assert receivers_since(now() - 1) == []
-        leader.carry(restarted, frames)
+        leader.transfer(restarted, frames)
         assert receivers_since(now() - 1) == receivers
 
 
