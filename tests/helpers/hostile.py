@@ -13,7 +13,7 @@ from statehouse_cluster.network.handshake import (
     HelloReply,
     decode_reply,
     encode_hello,
-    refused,
+    rejected,
 )
 from statehouse_cluster.network.wire import FrameReader, frame
 
@@ -45,7 +45,7 @@ class HostileMember(Peer):
         is_owner = hello.boot_asked == self.boots.current
         if hello.purpose == "probe":
             return msgspec.structs.replace(reply, owns_boot=is_owner)
-        return refused(reply, "not-ready", "a hostile node accepts no connections")
+        return rejected(reply, "not-ready", "a hostile node accepts no connections")
 
     def introduce(self, name: str, address: str) -> None:
         """Complete rollback detection with a node, so that it accepts this boot ID from now on."""
