@@ -20,7 +20,7 @@ TESTS = Path(__file__).resolve().parent
 # Directories are relative to tests/. docs/testing.md describes the tiers.
 FAST_DIRECTORIES = ("unit/core", "unit/storage", "unit/rpc", "unit/node")
 CPU_BOUND_DIRECTORIES = ("oracle",)
-EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "life")
+EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
 
 # With a single shared cluster, its pytest-xdist worker would finish long after the others.

@@ -1,8 +1,8 @@
-"""One client of a chaos run: each method is one thing a program does, done and recorded.
+"""A chaos client. Each public method performs one operation and records it in the history.
 
-Keys are few and change every few seconds, so that clients meet at them, and yet no key's story
-gets too long for a checker that tries orders. An error that a cluster in trouble may cause is an
-outcome; any other is raised.
+The key set is small, so that clients contend, and changes every few seconds, so that no key's
+history grows too long for the linearizability search. Errors that faults can cause are recorded as
+outcomes; all others are raised.
 """
 
 from __future__ import annotations
@@ -28,112 +28,116 @@ from statehouse import (
 from tests.checkers import history
 from tests.checkers.history import now_ns
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 AGENTS = ("ada", "bob", "cyd")
 KEYS = 12
-ERA_S = 4.0
+KEY_ROTATION_S = 4.0
 TEXT_MAX = 120
 PAD_BYTES = (0, 0, 0, 40, 40, 400, 1500, 1500, 6000, 40_000)
 REPLAY_EVENTS_MAX = 20
-ASK_AGAIN_SHARE = 0.6
+RETRY_PROBABILITY = 0.6
 
 
 class Client:
-    """One sequential client, and what it has seen."""
+    """A client that performs one operation at a time."""
 
     def __init__(
         self,
         name: str,
-        directory: Path,
+        endpoints_file: Path,
         timeout_s: float,
-        draw: random.Random,
+        rng: random.Random,
         recorder: history.Recorder,
     ) -> None:
         self._name = name
-        self._directory = directory
+        self._endpoints_file = endpoints_file
         self._timeout_s = timeout_s
-        self._draw = draw
+        self._rng = rng
         self._recorder = recorder
         self._count = 0
         self._seen_ts = 0
-        self._statehouse = self._connected()
+        self._statehouse = self._connect()
 
     def close(self) -> None:
         self._statehouse.close()
 
     def reconnect(self) -> None:
-        """As a new process of the same program would begin."""
+        """Simulate a restart of the application."""
         self._statehouse.close()
-        self._statehouse = self._connected()
+        self._statehouse = self._connect()
 
-    def _connected(self) -> Statehouse:
-        """A client that is told the nodes there are now, and none of those to come."""
-        return Statehouse(self._directory.read_text(), timeout=self._timeout_s)
+    def _connect(self) -> Statehouse:
+        """Connect with the current list of nodes, which excludes nodes added later."""
+        return Statehouse(self._endpoints_file.read_text(), timeout=self._timeout_s)
 
     # -- commits
 
     def write(self) -> None:
         tx = self._statehouse.begin_transaction()
-        self._commit(tx, [self._put(tx, *self._place())])
+        self._commit(tx, [self._put(tx, *self._random_key())])
 
     def write_several(self) -> None:
-        """Several keys, perhaps one of them twice, some deleted."""
+        """Write or delete several keys, possibly the same key twice."""
         tx = self._statehouse.begin_transaction()
-        places = [self._place() for _ in range(self._draw.randint(2, 4))]
+        locations = [self._random_key() for _ in range(self._rng.randint(2, 4))]
         self._commit(
             tx,
             [
-                self._remove(tx, *place) if self._draw.random() < 0.2 else self._put(tx, *place)
-                for place in places
+                self._remove(tx, *location)
+                if self._rng.random() < 0.2
+                else self._put(tx, *location)
+                for location in locations
             ],
         )
 
     def delete(self) -> None:
         tx = self._statehouse.begin_transaction()
-        self._commit(tx, [self._remove(tx, *self._place())])
+        self._commit(tx, [self._remove(tx, *self._random_key())])
 
     def read_and_write(self) -> None:
-        """What is written depends on what was read, of this key and of another one."""
+        """A read-modify-write transaction that also depends on a second key."""
         tx = self._statehouse.begin_transaction()
-        places = list(dict.fromkeys([self._place(), self._place()]))
+        locations = list(dict.fromkeys([self._random_key(), self._random_key()]))
         read: list[history.Precondition] = []
         at: int | None = None
-        for agent, key in places:
+        for agent, key in locations:
             result = self._read_in(tx, agent, key, at)
             if result is None:
                 return
             read.append(history.Precondition(_flat(agent, key), "version", result.version))
             at = result.served_at
-        self._commit(tx, [self._put(tx, *places[0])], read)
+        self._commit(tx, [self._put(tx, *locations[0])], read)
 
     def write_if(self) -> None:
-        """A write that demands something that may not be so."""
-        agent, key = self._place()
+        """A conditional write whose precondition may fail."""
+        agent, key = self._random_key()
         flat = _flat(agent, key)
-        wanted = self._draw.choice(
+        precondition = self._rng.choice(
             [
-                history.Precondition(flat, "version", self._draw.randint(0, 3)),
+                history.Precondition(flat, "version", self._rng.randint(0, 3)),
                 history.Precondition(flat, "absent"),
-                history.Precondition(flat, "unchanged_since", self._past()),
+                history.Precondition(flat, "unchanged_since", self._past_commit_ts()),
             ]
         )
-        absent = wanted.expectation == "absent"
-        demand: dict[str, Any] = {wanted.expectation: True if absent else wanted.number}
+        absent = precondition.expectation == "absent"
+        condition: dict[str, Any] = {
+            precondition.expectation: True if absent else precondition.number
+        }
         tx = self._statehouse.begin_transaction()
-        tx.require(agent, key, **demand)
-        self._commit(tx, [self._put(tx, agent, key)], [wanted])
+        tx.require(agent, key, **condition)
+        self._commit(tx, [self._put(tx, agent, key)], [precondition])
 
     # -- reads
 
     def get(self) -> None:
-        agent, key = self._place()
+        agent, key = self._random_key()
         self._get([_flat(agent, key)], lambda: [self._statehouse.get_state(agent, key)])
 
     def get_at(self) -> None:
-        """What was true then may be asked of the past only, so it is told as a stale read is."""
-        agent, key = self._place()
-        at = self._past()
+        """A historical read; recorded as stale because it does not observe the latest state."""
+        agent, key = self._random_key()
+        at = self._past_commit_ts()
         if at:
             self._get(
                 [_flat(agent, key)],
@@ -143,7 +147,7 @@ class Client:
             )
 
     def get_stale(self) -> None:
-        agent, key = self._place()
+        agent, key = self._random_key()
         self._get(
             [_flat(agent, key)],
             lambda: [self._statehouse.get_state(agent, key, stale=True)],
@@ -151,46 +155,46 @@ class Client:
         )
 
     def get_many(self) -> None:
-        agent, key = self._place()
-        keys = list(dict.fromkeys([key, self._place()[1], self._place()[1]]))
+        agent, key = self._random_key()
+        keys = list(dict.fromkeys([key, self._random_key()[1], self._random_key()[1]]))
         self._get(
             [_flat(agent, key) for key in keys],
             lambda: list(self._statehouse.get_many(agent, keys).values()),
         )
 
     def scan(self) -> None:
-        agent, prefix = self._draw.choice(AGENTS), f"{_era()}-"
+        agent, prefix = self._rng.choice(AGENTS), f"{_key_generation()}-"
         called_at_ns = now_ns()
-        told = self._ask(lambda: self._statehouse.scan_prefix(agent, prefix))
-        if told:
-            self._note(
+        results = self._attempt(lambda: self._statehouse.scan_prefix(agent, prefix))
+        if results:
+            self._record(
                 history.Scan(
                     prefix=_flat(agent, prefix),
-                    served_at=told[0].served_at,
-                    rows=tuple(_row(_flat(agent, one.key), one) for one in told),
+                    served_at=results[0].served_at,
+                    rows=tuple(_row(_flat(agent, item.key), item) for item in results),
                     **self._times(called_at_ns, history.OK),
                 )
             )
 
     def replay(self) -> None:
-        """The last events this client can know of, and those after them."""
-        after = max(self._seen_ts - self._draw.randint(1, REPLAY_EVENTS_MAX), 0)
+        """Replay the most recent events that this client has seen, and newer ones."""
+        after = max(self._seen_ts - self._rng.randint(1, REPLAY_EVENTS_MAX), 0)
         called_at_ns = now_ns()
-        told = self._ask(
+        results = self._attempt(
             lambda: list(self._statehouse.replay(start_ts=after + 1, limit=REPLAY_EVENTS_MAX))
         )
-        if told:
-            self._note(
+        if results:
+            self._record(
                 history.Replay(
                     after=after,
                     stale=True,
-                    served_at=told[-1].commit_ts,
-                    events=tuple(event_of(one) for one in told),
+                    served_at=results[-1].commit_ts,
+                    events=tuple(event_of(item) for item in results),
                     **self._times(called_at_ns, history.OK),
                 )
             )
 
-    # -- what they share
+    # -- helpers
 
     def _commit(
         self,
@@ -198,7 +202,7 @@ class Client:
         writes: list[history.Write],
         preconditions: Sequence[history.Precondition] = (),
     ) -> None:
-        told: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "txn_id": tx.txn_id,
             "writes": tuple(writes),
             "preconditions": tuple(preconditions),
@@ -206,15 +210,15 @@ class Client:
         called_at_ns = now_ns()
         outcome = self._outcome(tx)
         if outcome == "conflict":
-            told["conflict"] = True
+            fields["conflict"] = True
             outcome = history.FAILED
         if tx.commit_ts is not None:
-            told |= {"commit_ts": tx.commit_ts, "versions": tuple(tx.versions)}
+            fields |= {"commit_ts": tx.commit_ts, "versions": tuple(tx.versions)}
             self._seen_ts = max(self._seen_ts, tx.commit_ts)
-        self._note(history.Commit(**told, **self._times(called_at_ns, outcome)))
+        self._record(history.Commit(**fields, **self._times(called_at_ns, outcome)))
 
     def _outcome(self, tx: Transaction) -> str:
-        """How the commit ended; in doubt, the client often asks until it knows."""
+        """Commit and return the outcome, usually retrying while it is unknown."""
         while True:
             try:
                 tx.commit()
@@ -225,51 +229,51 @@ class Client:
                     raise
                 return history.FAILED
             except OutcomeUnknownError:
-                if self._draw.random() >= ASK_AGAIN_SHARE:
+                if self._rng.random() >= RETRY_PROBABILITY:
                     return history.UNKNOWN
             else:
                 return history.OK
 
     def _read_in(self, tx: Transaction, agent: str, key: str, at: int | None) -> StateResult | None:
-        """at: of the transaction's reads before, whose moment this one sees, too."""
-        told: list[StateResult] = []
+        """Read inside a transaction; `at` is the snapshot of its earlier reads, if any."""
+        results: list[StateResult] = []
 
-        def ask() -> list[StateResult]:
-            told.append(tx.get_state(agent, key))
-            return told
+        def fetch() -> list[StateResult]:
+            results.append(tx.get_state(agent, key))
+            return results
 
-        self._get([_flat(agent, key)], ask, at=at, stale=at is not None)
-        return told[0] if told else None
+        self._get([_flat(agent, key)], fetch, at=at, stale=at is not None)
+        return results[0] if results else None
 
     def _get(
         self,
         keys: list[str],
-        ask: Callable[[], list[StateResult]],
+        fetch: Callable[[], list[StateResult]],
         *,
         at: int | None = None,
         stale: bool = False,
     ) -> None:
         called_at_ns = now_ns()
-        told = self._ask(ask)
-        times = self._times(called_at_ns, history.FAILED if told is None else history.OK)
-        asked: dict[str, Any] = {"keys": tuple(keys), "at": at, "stale": stale}
-        if told is not None:
-            rows = tuple(_row(key, one) for key, one in zip(keys, told, strict=True))
-            asked |= {"served_at": told[0].served_at, "rows": rows}
+        results = self._attempt(fetch)
+        times = self._times(called_at_ns, history.FAILED if results is None else history.OK)
+        fields: dict[str, Any] = {"keys": tuple(keys), "at": at, "stale": stale}
+        if results is not None:
+            rows = tuple(_row(key, item) for key, item in zip(keys, results, strict=True))
+            fields |= {"served_at": results[0].served_at, "rows": rows}
             if not stale:
-                self._seen_ts = max(self._seen_ts, told[0].served_at)
-        self._note(history.Get(**asked, **times))
+                self._seen_ts = max(self._seen_ts, results[0].served_at)
+        self._record(history.Get(**fields, **times))
 
     @staticmethod
-    def _ask(ask: Callable[[], Answer]) -> Answer | None:
+    def _attempt(fetch: Callable[[], T]) -> T | None:
         try:
-            return ask()
+            return fetch()
         except UnavailableError:
             return None
 
     def _put(self, tx: Transaction, agent: str, key: str) -> history.Write:
         self._count += 1
-        pad = "." * self._draw.choice(PAD_BYTES)
+        pad = "." * self._rng.choice(PAD_BYTES)
         value = {"by": self._name, "n": self._count, "pad": pad}
         tx.write(agent, key, value)
         return history.Write(_flat(agent, key), text_of(value))
@@ -279,24 +283,24 @@ class Client:
         tx.delete(agent, key)
         return history.Write(_flat(agent, key), None)
 
-    def _place(self) -> tuple[str, str]:
-        return self._draw.choice(AGENTS), f"{_era()}-{self._draw.randrange(KEYS)}"
+    def _random_key(self) -> tuple[str, str]:
+        return self._rng.choice(AGENTS), f"{_key_generation()}-{self._rng.randrange(KEYS)}"
 
-    def _past(self) -> int:
-        """A commit_ts the cluster has reached, as this client knows."""
-        return max(self._seen_ts - self._draw.randrange(50), 0)
+    def _past_commit_ts(self) -> int:
+        """Return a recent commit_ts that this client knows to exist."""
+        return max(self._seen_ts - self._rng.randrange(50), 0)
 
     def _times(self, called_at_ns: int, outcome: str) -> dict[str, Any]:
         returned_at_ns = None if outcome == history.UNKNOWN else now_ns()
         times = {"called_at_ns": called_at_ns, "returned_at_ns": returned_at_ns}
         return {"client": self._name, "outcome": outcome, **times}
 
-    def _note(self, operation: history.Operation) -> None:
+    def _record(self, operation: history.Operation) -> None:
         self._recorder.add(operation)
 
 
 def text_of(value: object) -> str:
-    """A value as a history holds it: its JSON text, or what stands for a long one."""
+    """Return a value's JSON text for the history, or a digest if it is long."""
     text = json.dumps(value, sort_keys=True)
     if len(text) <= TEXT_MAX:
         return text
@@ -304,7 +308,7 @@ def text_of(value: object) -> str:
 
 
 def event_of(event: ReplayEvent) -> history.Event:
-    """A replayed event as a history holds it."""
+    """Convert a replayed event to the checkers' type."""
     return history.Event(
         commit_ts=event.commit_ts,
         txn_id=event.txn_id,
@@ -315,23 +319,23 @@ def event_of(event: ReplayEvent) -> history.Event:
 
 
 def _written(operations: Iterable[Any]) -> Iterable[history.Written]:
-    for one in operations:
-        value = None if one.deleted else text_of(one.value)
-        yield history.Written(_flat(one.agent_id, one.key), one.version, value)
+    for item in operations:
+        value = None if item.deleted else text_of(item.value)
+        yield history.Written(_flat(item.agent_id, item.key), item.version, value)
 
 
 def _us(event: ReplayEvent) -> int:
     return 0 if event.committed_at is None else int(event.committed_at.timestamp() * 1_000_000)
 
 
-def _row(key: str, told: StateResult) -> history.Row:
-    value = text_of(told.value) if told.exists else None
-    return history.Row(key, told.version, value, told.commit_ts if told.version else None)
+def _row(key: str, result: StateResult) -> history.Row:
+    value = text_of(result.value) if result.exists else None
+    return history.Row(key, result.version, value, result.commit_ts if result.version else None)
 
 
 def _flat(agent: str, key: str) -> str:
     return f"{agent}/{key}"
 
 
-def _era() -> int:
-    return int(time.monotonic() / ERA_S)
+def _key_generation() -> int:
+    return int(time.monotonic() / KEY_ROTATION_S)

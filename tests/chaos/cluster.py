@@ -1,8 +1,7 @@
-"""The nodes of a chaos run: real `statehoused` processes, each on its own wires.
+"""The nodes of a chaos run: real `statehoused` processes in separate network namespaces.
 
-It starts, kills and pauses them, asks what they know, and remembers which of them ought to run: a
-node that ends without having been made to is an offence of its own. Which of this happens when is
-the nemesis's business.
+Starts, kills and pauses nodes, and tracks which should be running. An unexpected exit is recorded
+as a violation. The nemesis decides what happens when.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, entering
 from tests.chaos.sandbox import command
 
-ASK_TIMEOUT_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 SMALL_DISK = "400m"
 SMALL_DISK_EVERY = 3
-"""Every third node has a disk of its own that can be filled, in memory; the box unmounts it."""
+"""Every third node gets a small tmpfs that can be filled; the sandbox unmounts it."""
 
 REMOVED_MAX = 3
 
@@ -39,13 +38,13 @@ STOP_TIMEOUT_S = 60.0
 _NODE_SITE = Path(__file__).with_name("node_site")
 
 
-class NotReached(Exception):
-    """A state the cluster had to reach and did not, in a sentence."""
+class StateNotReachedError(Exception):
+    """The cluster did not reach an expected state in time."""
 
 
 @dataclass(eq=False)
 class Node:
-    """One node; its process is None while it ought not to run."""
+    """A node. `process` is None while the node is not supposed to run."""
 
     number: int
     folder: Path
@@ -53,8 +52,8 @@ class Node:
     process: subprocess.Popen[bytes] | None = None
     paused: bool = False
     small_disk: bool = False
-    may_end: bool = False
-    """What was done to it may be met at any time, and then it has to stop."""
+    may_exit: bool = False
+    """Set while an injected fault may legitimately make the node exit."""
     exit_codes: list[int] = field(default_factory=list)
 
     @property
@@ -87,20 +86,20 @@ class Node:
 
 
 class Cluster:
-    """Nodes by number, from 1. `founders` are listed to each other; later ones join."""
+    """Nodes by number, from 1. The initial members bootstrap the cluster; later nodes join."""
 
-    def __init__(self, folder: Path, founders: int, network: Network, mutant: str) -> None:
+    def __init__(self, folder: Path, initial_members: int, network: Network, mutant: str) -> None:
         self.network = network
-        self.offences: list[str] = []
+        self.violations: list[str] = []
         self._folder = folder
         self._mutant = mutant
-        self._founders = range(1, founders + 1)
-        self.directory = folder / "directory"
-        """The file that tells new clients which nodes there are."""
+        self._initial_members = range(1, initial_members + 1)
+        self.endpoints_file = folder / "directory"
+        """The file from which new clients read the node addresses."""
         self.nodes: dict[int, Node] = {}
         self.removed: list[Node] = []
-        """Nodes that are no members any more and run on, as if nobody had thought of them."""
-        for number in self._founders:
+        """Removed members that were left running, as by a careless operator."""
+        for number in self._initial_members:
             self._make(number, joins=False)
 
     @property
@@ -109,11 +108,11 @@ class Cluster:
 
     @property
     def members(self) -> list[Node]:
-        """Nodes that ought to be members, in order of their numbers."""
+        """The expected members, ordered by number."""
         return list(self.nodes.values())
 
     def spare(self) -> Node:
-        """A new node, on a new disk and under a new name, that waits to be added."""
+        """Create a node with a new name and an empty disk, ready to join."""
         last = max([int(path.name[1:]) for path in self._folder.glob("n[0-9]*")], default=0)
         return self._make(last + 1, joins=True)
 
@@ -126,39 +125,39 @@ class Cluster:
         node.clock.write_bytes(bytes(8))
         self.network.add(number)
         self.nodes[number] = node
-        self._tell_directory()
+        self._publish_endpoints()
         return node
 
-    def forget(self, node: Node) -> None:
-        """The node is no member any more. If it runs, it runs on; the oldest of many is killed."""
+    def mark_removed(self, node: Node) -> None:
+        """Record that a node was removed. It keeps running until too many such nodes accumulate."""
         del self.nodes[node.number]
-        self._tell_directory()
+        self._publish_endpoints()
         if node.process is not None:
             self.removed.append(node)
         if len(self.removed) > REMOVED_MAX:
             self.end_removed(self.removed.pop(0))
 
     def end_removed(self, node: Node) -> None:
-        """Kills a removed node; that it ended by itself before is its own affair."""
+        """Kill a removed node. It may have exited already, which is not a violation."""
         if node.process is not None:
             node.process.kill()
             node.process.wait()
-            self._note_end(node)
+            self._record_exit(node)
 
-    def _tell_directory(self) -> None:
-        written = self.directory.with_suffix(".new")
-        written.write_text(self.endpoints)
-        written.replace(self.directory)
+    def _publish_endpoints(self) -> None:
+        temporary = self.endpoints_file.with_suffix(".new")
+        temporary.write_text(self.endpoints)
+        temporary.replace(self.endpoints_file)
 
     # -- processes
 
     def start(self, node: Node) -> None:
-        """Starts the process; returns at once."""
+        """Start the process without waiting for it."""
         if node.process is not None:
-            raise RuntimeError(f"{node.name} runs already")
+            raise RuntimeError(f"{node.name} is already running")
         with node.log.open("ab") as log:
             node.process = subprocess.Popen(
-                [*entering(node.number), *_command_line(node, self._founders)],
+                [*entering(node.number), *_command_line(node, self._initial_members)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -167,16 +166,16 @@ class Cluster:
             )
 
     def kill(self, *nodes: Node) -> None:
-        """SIGKILL to all of them in one instant; returns when they are gone."""
+        """Send SIGKILL to all the nodes at once and wait for them to exit."""
         for node in nodes:
             self._signal(node, signal.SIGKILL)
         for node in nodes:
-            self._gone(node, (-signal.SIGKILL,), STOP_TIMEOUT_S)
+            self._wait_for_exit(node, (-signal.SIGKILL,), STOP_TIMEOUT_S)
 
     def stop(self, node: Node) -> None:
-        """Asks a node to stop and returns when it has."""
+        """Stop a node gracefully and wait for it to exit."""
         self._signal(node, signal.SIGTERM)
-        self._gone(node, (0,), STOP_TIMEOUT_S)
+        self._wait_for_exit(node, (0,), STOP_TIMEOUT_S)
 
     def pause(self, node: Node) -> None:
         self._signal(node, signal.SIGSTOP)
@@ -186,21 +185,21 @@ class Cluster:
         self._signal(node, signal.SIGCONT)
         node.paused = False
 
-    def wait_ended(self, node: Node, codes: tuple[int, ...], timeout_s: float) -> None:
-        """Returns when the node has ended by itself; any other exit code is an offence."""
-        self._gone(node, codes, timeout_s)
+    def wait_exited(self, node: Node, codes: tuple[int, ...], timeout_s: float) -> None:
+        """Wait for the node to exit by itself; any other exit code is a violation."""
+        self._wait_for_exit(node, codes, timeout_s)
 
-    def look_for_the_dead(self) -> None:
-        """Notes nodes that ended although nobody made them, and starts them again."""
+    def restart_crashed_nodes(self) -> None:
+        """Record unexpected exits as violations and restart those nodes."""
         for node in self.nodes.values():
-            if node.process is not None and not node.runs and not node.may_end:
+            if node.process is not None and not node.runs and not node.may_exit:
                 code = node.process.returncode
-                self._note_end(node)
-                self.offences.append(f"{node.name} ended by itself with exit code {code}")
+                self._record_exit(node)
+                self.violations.append(f"{node.name} exited unexpectedly with code {code}")
                 self.start(node)
 
     def end(self) -> None:
-        """Kills what is left."""
+        """Kill all remaining nodes."""
         for node in self.removed:
             self.end_removed(node)
         for node in self.nodes.values():
@@ -209,84 +208,84 @@ class Cluster:
 
     def _signal(self, node: Node, number: int) -> None:
         if node.process is None:
-            raise RuntimeError(f"{node.name} does not run")
+            raise RuntimeError(f"{node.name} is not running")
         node.process.send_signal(number)
 
-    def _gone(self, node: Node, codes: tuple[int, ...], timeout_s: float) -> None:
+    def _wait_for_exit(self, node: Node, codes: tuple[int, ...], timeout_s: float) -> None:
         if node.process is None:
-            raise RuntimeError(f"{node.name} does not run")
+            raise RuntimeError(f"{node.name} is not running")
         try:
             code = node.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            self.offences.append(f"{node.name} had not ended after {timeout_s:g} s")
+            self.violations.append(f"{node.name} had not exited after {timeout_s:g} s")
             node.process.kill()
             code = node.process.wait()
-            self._note_end(node)
+            self._record_exit(node)
             return
-        self._note_end(node)
+        self._record_exit(node)
         if code not in codes:
-            wanted = " or ".join(map(str, codes))
-            self.offences.append(f"{node.name} ended with exit code {code}, not {wanted}")
+            expected = " or ".join(map(str, codes))
+            self.violations.append(f"{node.name} exited with code {code}, not {expected}")
 
     @staticmethod
-    def _note_end(node: Node) -> None:
+    def _record_exit(node: Node) -> None:
         if node.process is not None:
             node.exit_codes.append(node.process.returncode)
         node.process = None
         node.paused = False
 
-    # -- what they say
+    # -- status
 
     def status(self, node: Node) -> NodeStatus | None:
-        """What a node tells of itself; None if it does not answer."""
+        """Return the node's status, or None if it does not respond."""
         if not node.runs or node.paused or not listens(node.client_address):
             return None
-        with Statehouse(node.client_address, timeout=ASK_TIMEOUT_S) as client:
+        with Statehouse(node.client_address, timeout=STATUS_TIMEOUT_S) as client:
             try:
                 return client.cluster.status(node.client_address)
             except StatehouseError:
                 return None
 
     def leader(self) -> Node | None:
-        """The node that leads by the newest term any of them tells."""
-        told = [(self.status(node), node) for node in self.members]
-        leading = [(s.term, n.number) for s, n in told if s is not None and s.role == "leader"]
+        """Return the leader with the highest term, if any."""
+        statuses = [(self.status(node), node) for node in self.members]
+        leading = [(s.term, n.number) for s, n in statuses if s is not None and s.role == "leader"]
         return self.nodes[max(leading)[1]] if leading else None
 
     def wait_leader(self, timeout_s: float = START_TIMEOUT_S) -> Node:
-        """The leader, as soon as there is one."""
-        self.wait_until(lambda: self.leader() is not None, "no node leads", timeout_s)
+        """Wait for a leader and return it."""
+        self.wait_until(lambda: self.leader() is not None, "no leader", timeout_s)
         leader = self.leader()
         return self.wait_leader(timeout_s) if leader is None else leader
 
     def serving(self) -> bool:
         """Whether every member serves and knows the leader."""
-        told = [self.status(node) for node in self.members]
-        return all(s is not None and s.lifecycle == "serving" and s.leader_name for s in told)
+        statuses = [self.status(node) for node in self.members]
+        return all(s is not None and s.lifecycle == "serving" and s.leader_name for s in statuses)
 
     def heads(self) -> list[tuple[str, int, bytes]]:
-        """(name, commit_ts, chain head) of every member that answers."""
-        told = [self.status(node) for node in self.members]
-        return [(s.name, s.commit_ts, s.chain_head) for s in told if s is not None]
+        """Return (name, commit_ts, chain head) of every member that responds."""
+        statuses = [self.status(node) for node in self.members]
+        return [(s.name, s.commit_ts, s.chain_head) for s in statuses if s is not None]
 
     def wait_until(self, condition: Callable[[], bool], otherwise: str, timeout_s: float) -> None:
-        """Returns when the condition holds; NotReached, with `otherwise`, at the deadline."""
+        """Wait for the condition; on timeout, raise an error with the message `otherwise`."""
         deadline = time.monotonic() + timeout_s
         while not condition():
-            self.look_for_the_dead()
+            self.restart_crashed_nodes()
             if time.monotonic() > deadline:
-                raise NotReached(f"{otherwise} after {timeout_s:g} s")
+                raise StateNotReachedError(f"{otherwise} after {timeout_s:g} s")
             time.sleep(POLL_INTERVAL_S)
 
 
-def _command_line(node: Node, founders: range) -> list[str]:
-    listed = ",".join(f"n{k}={address(k)}:{PEER_PORT}" for k in founders)
-    formation = ["--join"] if node.joins else ["--peers", listed]
+def _command_line(node: Node, initial_members: range) -> list[str]:
+    peers = ",".join(f"n{k}={address(k)}:{PEER_PORT}" for k in initial_members)
+    bootstrap = ["--join"] if node.joins else ["--peers", peers]
     listen = ["--listen", node.client_address, "--peer-listen", node.peer_address, "--insecure"]
-    # Small disks, too, must take writes.
+    # A small reserve lets the small disks accept writes.
     listen += ["--disk-reserve-mib", "64"]
-    place = ["--name", node.name, "--data", str(node.data)]
-    return [sys.executable, "-m", "statehouse_server.daemon", *place, *listen, *formation]
+    identity = ["--name", node.name, "--data", str(node.data)]
+    return [sys.executable, "-m", "statehouse_server.daemon", *identity, *listen, *bootstrap]
 
 
 def _environment(node: Node, mutant: str) -> dict[str, str]:
@@ -295,25 +294,25 @@ def _environment(node: Node, mutant: str) -> dict[str, str]:
 
 
 def set_clock(node: Node, offset_s: int) -> None:
-    """The node's wall clock is wrong by so many seconds from now on."""
+    """Skew the node's wall clock by this many seconds."""
     with node.clock.open("r+b") as file:
         file.write(struct.pack("<q", offset_s * 1_000_000_000))
 
 
 def copy_disk(node: Node) -> Path:
-    """Copies all a stopped node ever wrote."""
+    """Copy a stopped node's data directory."""
     copy = node.folder / "copy"
     shutil.rmtree(copy, ignore_errors=True)
     return Path(shutil.copytree(node.data, copy))
 
 
 def restore_disk(node: Node, copy: Path) -> None:
-    """Puts a copy in the place of what the node has now."""
+    """Replace the node's data directory with the copy."""
     lose_disk(node)
     shutil.copytree(copy, node.data, dirs_exist_ok=True)
 
 
 def lose_disk(node: Node) -> None:
-    """Removes all a stopped node ever wrote."""
+    """Empty a stopped node's data directory."""
     for path in node.data.iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()

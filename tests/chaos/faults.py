@@ -1,9 +1,8 @@
-"""The faults of wires and processes: each is drawn from a seed, injected, and healed.
+"""Network and process faults.
 
-A fault draws everything it will need when it is made, so a seed always gives the same schedule; who
-leads is found out only when it strikes. Healing takes back what was done; the nemesis then waits
-until the cluster has recovered. Faults of disks and clocks are in faults_of_machines.py, those of
-operators in faults_of_operators.py.
+A fault draws all its random values when it is created, so a seed always gives the same schedule;
+only the leader's identity is looked up at injection. After `heal`, the nemesis waits for the
+cluster to recover. See also system_faults.py, corruption.py and admin_operations.py.
 """
 
 from __future__ import annotations
@@ -17,53 +16,53 @@ from tests.chaos.cluster import Cluster, Node
 from tests.chaos.network import CLIENTS
 
 LEADER_SHARE = 0.6
-"""Leaders are where it hurts most, so they are struck more often than their share."""
+"""The probability of targeting the leader, where faults are most disruptive."""
 
 
 @dataclass(frozen=True, slots=True)
-class Struck:
-    """One fault as it happened; moments in seconds since the nemesis began."""
+class InjectedFault:
+    """The record of an injected fault. Times in seconds are relative to the nemesis's start."""
 
     kind: str
-    who: str
+    target: str
     from_s: float
     healed_s: float
     writes_again_s: float
-    """Seconds from the healing to the first write that succeeded."""
+    """Seconds from healing to the first successful write."""
     began_ns: int
     ended_ns: int
 
 
 class Fault:
-    """One thing that goes wrong for `lasts_s` seconds."""
+    """A fault that lasts for `lasts_s` seconds."""
 
     kind: ClassVar[str]
 
-    def __init__(self, draw: random.Random) -> None:
-        self.lasts_s = draw.uniform(0.8, 3.5)
-        self.at_leader = draw.random() < LEADER_SHARE
-        self._pick = draw.randrange(1 << 16)
+    def __init__(self, rng: random.Random) -> None:
+        self.lasts_s = rng.uniform(0.8, 3.5)
+        self.at_leader = rng.random() < LEADER_SHARE
+        self._pick = rng.randrange(1 << 16)
 
     def inject(self, cluster: Cluster) -> str:
-        """Does it; returns to whom, in words."""
+        """Inject the fault and describe its target, or return "" if there is none."""
         raise NotImplementedError
 
-    def last(self, cluster: Cluster) -> None:
-        """Lets it last."""
+    def hold(self, cluster: Cluster) -> None:
+        """Keep the fault active for its duration."""
         time.sleep(self.lasts_s)
 
     def heal(self, cluster: Cluster) -> None:
-        """Takes it back; nothing to do where what was done ends by itself."""
+        """Undo the fault, unless it ends by itself."""
 
     def victim(self, cluster: Cluster) -> Node:
-        """The leader, or the follower that was drawn."""
+        """Return the leader or a follower, as drawn from the seed."""
         leader = cluster.wait_leader()
         if self.at_leader:
             return leader
         return self.other(cluster, leader)
 
     def other(self, cluster: Cluster, than: Node) -> Node:
-        """The member that was drawn among those that are not `than`."""
+        """Return a member other than `than`, as drawn from the seed."""
         others = [node for node in cluster.members if node is not than]
         return others[self._pick % len(others)]
 
@@ -87,7 +86,7 @@ class KillAll(Fault):
         cluster.kill(*cluster.members)
         return "every node"
 
-    def last(self, cluster: Cluster) -> None:
+    def hold(self, cluster: Cluster) -> None:
         time.sleep(self.lasts_s / 4)
 
     def heal(self, cluster: Cluster) -> None:
@@ -96,7 +95,7 @@ class KillAll(Fault):
 
 
 class Pause(Fault):
-    """The victim does not know that time passed: a leader wakes up and believes it still leads."""
+    """SIGSTOP. A paused leader resumes believing that it is still the leader."""
 
     kind = "pause"
 
@@ -110,19 +109,19 @@ class Pause(Fault):
 
 
 class PauseMany(Fault):
-    """Short stalls in a row, each long enough for an election or just not."""
+    """Several short pauses, some just long enough to trigger an election."""
 
     kind = "stutter"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._stalls_s = [draw.uniform(0.1, 1.2) for _ in range(4)]
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._stalls_s = [rng.uniform(0.1, 1.2) for _ in range(4)]
 
     def inject(self, cluster: Cluster) -> str:
         self._node = self.victim(cluster)
         return self._node.name
 
-    def last(self, cluster: Cluster) -> None:
+    def hold(self, cluster: Cluster) -> None:
         for stall_s in self._stalls_s:
             cluster.pause(self._node)
             time.sleep(stall_s)
@@ -130,15 +129,15 @@ class PauseMany(Fault):
             time.sleep(stall_s / 4)
 
 
-class Healed(Fault):
-    """A fault of the wires."""
+class NetworkFault(Fault):
+    """Base class of network faults."""
 
     def heal(self, cluster: Cluster) -> None:
         cluster.network.heal()
 
 
-class IsolateFromPeers(Healed):
-    """Clients still reach the victim: what it answers must not be stale."""
+class IsolateFromPeers(NetworkFault):
+    """Clients can still reach the victim, which must not serve stale reads."""
 
     kind = "isolate from peers"
 
@@ -150,8 +149,8 @@ class IsolateFromPeers(Healed):
         return node.name
 
 
-class IsolateWholly(Healed):
-    kind = "isolate wholly"
+class IsolateCompletely(NetworkFault):
+    kind = "isolate completely"
 
     def inject(self, cluster: Cluster) -> str:
         node = self.victim(cluster)
@@ -162,8 +161,8 @@ class IsolateWholly(Healed):
         return node.name
 
 
-class SplitInHalves(Healed):
-    """The leader is with the smaller part, or with the larger one."""
+class SplitInHalves(NetworkFault):
+    """A partition with the victim on the minority side."""
 
     kind = "split"
 
@@ -178,35 +177,35 @@ class SplitInHalves(Healed):
         return f"{_names(smaller)} from {_names(larger)}"
 
 
-class BridgeOnly(Healed):
-    """Two nodes see each other only through a third, which sees both."""
+class BridgeOnly(NetworkFault):
+    """Two nodes cannot reach each other, but both can reach a third."""
 
     kind = "broken ring"
 
     def inject(self, cluster: Cluster) -> str:
-        one = self.victim(cluster)
-        other = self.other(cluster, one)
-        cluster.network.cut(one.number, other.number)
-        return f"{one.name} from {other.name}"
+        node = self.victim(cluster)
+        other = self.other(cluster, node)
+        cluster.network.cut(node.number, other.number)
+        return f"{node.name} from {other.name}"
 
 
-class OneWay(Healed):
+class OneWay(NetworkFault):
     kind = "one-way cut"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._deaf = draw.random() < 0.5
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._inbound = rng.random() < 0.5
 
     def inject(self, cluster: Cluster) -> str:
         node = self.victim(cluster)
         for other in cluster.members:
             if other is not node:
-                ends = (other.number, node.number) if self._deaf else (node.number, other.number)
+                ends = (other.number, node.number) if self._inbound else (node.number, other.number)
                 cluster.network.cut(*ends, both=False)
-        return f"{node.name} hears nobody" if self._deaf else f"nobody hears {node.name}"
+        return f"inbound to {node.name}" if self._inbound else f"outbound from {node.name}"
 
 
-class Loss(Healed):
+class Loss(NetworkFault):
     kind = "packet loss"
     percent: ClassVar[int] = 20
 
@@ -218,34 +217,34 @@ class Loss(Healed):
         return f"{self.percent} % between all nodes"
 
 
-class Flapping(Healed):
+class Flapping(NetworkFault):
     kind = "flapping"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._beats_s = [draw.uniform(0.1, 0.9) for _ in range(6)]
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._intervals_s = [rng.uniform(0.1, 0.9) for _ in range(6)]
 
     def inject(self, cluster: Cluster) -> str:
         self._node = self.victim(cluster)
         return self._node.name
 
-    def last(self, cluster: Cluster) -> None:
-        for count, beat_s in enumerate(self._beats_s):
+    def hold(self, cluster: Cluster) -> None:
+        for count, interval_s in enumerate(self._intervals_s):
             if count % 2:
                 cluster.network.heal()
             else:
                 for other in cluster.members:
                     if other is not self._node:
                         cluster.network.cut(self._node.number, other.number)
-            time.sleep(beat_s)
+            time.sleep(interval_s)
 
 
-class SlowLinks(Healed):
+class SlowLinks(NetworkFault):
     kind = "slow links"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._rate = draw.choice(["512kbit", "2mbit", "8mbit"])
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._rate = rng.choice(["512kbit", "2mbit", "8mbit"])
 
     def inject(self, cluster: Cluster) -> str:
         for node in cluster.members:
@@ -253,19 +252,20 @@ class SlowLinks(Healed):
         return f"{self._rate} from every node"
 
 
-class CutAndKill(Healed):
-    """The wires are cut and the leader dies in one instant, with slow links full of entries.
+class CutAndKill(NetworkFault):
+    """Partition and kill the leader at once, while slow links hold entries in flight.
 
-    What was under way is lost as well; a kill alone leaves that to the kernel, which delivers it.
+    Those entries are lost. After a kill alone, the kernel would still deliver them.
     """
 
     kind = "cut and kill"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        # Longer than an election: the dead leader's kernel still sends what it holds once it can.
-        self.lasts_s = draw.uniform(2.5, 4.0)
-        self._rate = draw.choice(["1mbit", "4mbit"])
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        # Outlast an election: the dead leader's kernel sends its buffered data once the partition
+        # heals.
+        self.lasts_s = rng.uniform(2.5, 4.0)
+        self._rate = rng.choice(["1mbit", "4mbit"])
 
     def inject(self, cluster: Cluster) -> str:
         self._node = cluster.wait_leader()

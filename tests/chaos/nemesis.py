@@ -1,8 +1,7 @@
-"""The schedule of a chaos run: which fault strikes when, and that the cluster gets over it.
+"""The nemesis (Jepsen's term): injects faults on a schedule and checks recovery from each.
 
-The schedule is a deck of all kinds of faults, shuffled from the seed and dealt until the time is
-over; so every kind comes before any comes again. After each fault a write must succeed soon, and
-every node must serve again, before the next.
+The schedule is a series of seeded shuffles of all fault kinds, so every kind occurs before any
+repeats. After each fault, a write must succeed and every node must serve again.
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from statehouse import OutcomeUnknownError, Statehouse, StatehouseError
-from tests.chaos import faults, faults_of_files, faults_of_machines, faults_of_operators, verdict
+from tests.chaos import admin_operations, corruption, faults, system_faults, verdict
 from tests.chaos.cluster import Cluster
-from tests.chaos.faults import Fault, Struck
+from tests.chaos.faults import Fault, InjectedFault
 from tests.checkers import history
 from tests.checkers.history import now_ns
 
@@ -26,7 +25,7 @@ KINDS: tuple[type[Fault], ...] = (
     faults.Pause,
     faults.PauseMany,
     faults.IsolateFromPeers,
-    faults.IsolateWholly,
+    faults.IsolateCompletely,
     faults.SplitInHalves,
     faults.BridgeOnly,
     faults.OneWay,
@@ -34,17 +33,17 @@ KINDS: tuple[type[Fault], ...] = (
     faults.Flapping,
     faults.SlowLinks,
     faults.CutAndKill,
-    faults_of_machines.FullDisk,
-    faults_of_machines.LowDisk,
-    faults_of_machines.SyncFails,
-    faults_of_machines.SlowDisk,
-    faults_of_machines.ClockJump,
-    faults_of_files.DamagedFile,
-    faults_of_operators.HandOver,
-    faults_of_operators.RollingRestart,
-    faults_of_operators.ReplaceMember,
-    faults_of_operators.OldCopy,
-    faults_of_operators.GrowAndShrink,
+    system_faults.FullDisk,
+    system_faults.LowDisk,
+    system_faults.SyncFails,
+    system_faults.SlowDisk,
+    system_faults.ClockJump,
+    corruption.CorruptFile,
+    admin_operations.LeadershipTransfer,
+    admin_operations.RollingRestart,
+    admin_operations.ReplaceMember,
+    admin_operations.StaleDataDirectory,
+    admin_operations.GrowAndShrink,
 )
 
 BY_KIND: Mapping[str, type[Fault]] = {kind.kind: kind for kind in KINDS}
@@ -52,18 +51,18 @@ BY_KIND: Mapping[str, type[Fault]] = {kind.kind: kind for kind in KINDS}
 WRITES_AGAIN_WITHIN_S = 40.0
 SERVES_AGAIN_WITHIN_S = 60.0
 PROBE_TIMEOUT_S = 5.0
-PATIENCE = 2
+TIME_EXTENSION_FACTOR = 2
 QUIET_S = 0.5
-"""Between two faults, so that there is something to lose."""
-BUSY_ANSWERS = 300
-"""As many before the first fault, for the same reason."""
+"""Pause between faults, so that new data accumulates."""
+WARM_UP_OPERATIONS = 300
+"""Successful operations before the first fault, so that there is data to lose."""
 
 
 class Nemesis:
-    """Strikes a cluster until its time is over; what it did is in `struck`."""
+    """Injects faults into a cluster and records them in `injected`."""
 
     def __init__(self, cluster: Cluster, seed: int, kinds: tuple[str, ...], folder: Path) -> None:
-        self.struck: list[Struck] = []
+        self.injected: list[InjectedFault] = []
         self._cluster = cluster
         self._kinds = [BY_KIND[kind] for kind in kinds] if kinds else list(KINDS)
         self._seed = seed
@@ -73,36 +72,36 @@ class Nemesis:
         self._probes = 0
         self._began_s = time.monotonic()
 
-    def rage(self, lasts_s: float, faults_min: int, operations_min: int) -> None:
-        """Fault after fault, until the time is over, enough have struck, and clients did enough.
+    def run(self, lasts_s: float, faults_min: int, operations_min: int) -> None:
+        """Inject faults until the time is up and the minimum counts are reached.
 
-        A slow machine gets as much time again, no more. NotReached when the cluster does not
-        recover from one.
+        On a slow machine the run may take up to twice as long. Raises StateNotReachedError if the
+        cluster does not recover from a fault.
         """
         began_s = time.monotonic()
         for fault in schedule(self._seed, self._kinds):
-            raged_s = time.monotonic() - began_s
-            done = self._progress.look().operations
-            enough = len(self.struck) >= faults_min and done >= operations_min
-            if raged_s > lasts_s * (1 if enough else PATIENCE):
+            elapsed_s = time.monotonic() - began_s
+            done = self._progress.refresh().operations
+            enough = len(self.injected) >= faults_min and done >= operations_min
+            if elapsed_s > lasts_s * (1 if enough else TIME_EXTENSION_FACTOR):
                 return
-            self._strike(fault)
+            self._inject(fault)
 
     def close(self) -> None:
         self._log.close()
         self._recorder.close()
 
-    def wait_busy(self, answers: int = BUSY_ANSWERS) -> None:
-        """Returns when the clients have got so many more answers."""
-        wanted = self._progress.look().answers + answers
+    def wait_busy(self, successes: int = WARM_UP_OPERATIONS) -> None:
+        """Wait for this many more successful client operations."""
+        goal = self._progress.refresh().successes + successes
         self._cluster.wait_until(
-            lambda: self._progress.look().answers >= wanted,
-            f"the clients did not get {answers} answers",
+            lambda: self._progress.refresh().successes >= goal,
+            f"the clients did not complete {successes} operations",
             SERVES_AGAIN_WITHIN_S,
         )
 
     def wait_recovered(self) -> float:
-        """Seconds until a write succeeded; returns once all nodes serve, too."""
+        """Wait until a write succeeds and all nodes serve; return the seconds until the write."""
         began_s = time.monotonic()
         self._cluster.wait_until(self._write, "no write succeeded", WRITES_AGAIN_WITHIN_S)
         writes_again_s = time.monotonic() - began_s
@@ -111,30 +110,30 @@ class Nemesis:
         )
         return writes_again_s
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         cluster = self._cluster
         began_ns, from_s = now_ns(), self._now_s()
-        self._tell(fault.kind, "strikes")
-        who = fault.inject(cluster)
-        if not who:
-            self._tell(fault.kind, "finds nobody")
+        self._log_event(fault.kind, "injecting")
+        target = fault.inject(cluster)
+        if not target:
+            self._log_event(fault.kind, "no target")
             return
-        self._tell(fault.kind, f"struck {who}")
-        fault.last(cluster)
+        self._log_event(fault.kind, f"injected: {target}")
+        fault.hold(cluster)
         fault.heal(cluster)
         healed_s = self._now_s()
-        self._tell(fault.kind, "is healed")
+        self._log_event(fault.kind, "healed")
         writes_again_s = self.wait_recovered()
-        self._tell(fault.kind, f"is over, writes succeeded after {writes_again_s:.2f} s")
-        cluster.look_for_the_dead()
+        self._log_event(fault.kind, f"recovered; writes succeeded after {writes_again_s:.2f} s")
+        cluster.restart_crashed_nodes()
         time.sleep(QUIET_S)
         self.wait_busy(verdict.ACKNOWLEDGED_BETWEEN_FAULTS_MIN)
-        self.struck.append(
-            Struck(fault.kind, who, from_s, healed_s, writes_again_s, began_ns, now_ns())
+        self.injected.append(
+            InjectedFault(fault.kind, target, from_s, healed_s, writes_again_s, began_ns, now_ns())
         )
 
     def _write(self) -> bool:
-        """One small write by a client that knows all nodes; recorded like any other."""
+        """Attempt one probe write and record it in the history."""
         self._probes += 1
         with Statehouse(self._cluster.endpoints, timeout=PROBE_TIMEOUT_S) as client:
             tx = client.begin_transaction()
@@ -165,13 +164,13 @@ class Nemesis:
     def _now_s(self) -> float:
         return round(time.monotonic() - self._began_s, 3)
 
-    def _tell(self, kind: str, what: str) -> None:
-        self._log.write(json.dumps({"at_s": self._now_s(), "fault": kind, "what": what}) + "\n")
+    def _log_event(self, kind: str, event: str) -> None:
+        self._log.write(json.dumps({"at_s": self._now_s(), "fault": kind, "event": event}) + "\n")
 
 
 def schedule(seed: int, kinds: list[type[Fault]]) -> Iterator[Fault]:
-    """The faults of a seed, without an end."""
-    draw = random.Random(seed)
+    """Yield the endless fault sequence of a seed."""
+    rng = random.Random(seed)
     while True:
-        for kind in draw.sample(kinds, len(kinds)):
-            yield kind(random.Random(draw.randrange(1 << 32)))
+        for kind in rng.sample(kinds, len(kinds)):
+            yield kind(random.Random(rng.randrange(1 << 32)))

@@ -1,8 +1,7 @@
-"""The wires of a chaos run: one network namespace a node, a bridge between them, and cuts.
+"""The network of a chaos run: one namespace per node, connected by a bridge.
 
-Node K is 10.77.0.K in a namespace of its own; clients and the harness are 10.77.0.254 at the
-bridge. A cut, or a share of packets lost, is a packet filter where the packets arrive, so each
-direction can be broken by itself. It knows nothing of processes.
+Node K has the address 10.77.0.K; clients and the harness use 10.77.0.254 on the bridge. Partitions
+and packet loss are nftables rules at the receiver, so each direction can fail independently.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 from tests.chaos.sandbox import command
 
 CLIENTS = 254
-"""The number that stands for the harness and every client in `cut` and `lose`."""
+"""The node number that stands for the harness and all clients in `cut` and `lose`."""
 
 CLIENT_PORT = 50051
 PEER_PORT = 51051
@@ -21,7 +20,7 @@ _ALL_PACKETS = 100
 
 
 class Network:
-    """The wires between numbered nodes; only whoever made them may break them."""
+    """The links between numbered nodes."""
 
     def __init__(self) -> None:
         self._nodes: set[int] = set()
@@ -32,7 +31,7 @@ class Network:
         command("ip", "link", "set", _BRIDGE, "up")
 
     def add(self, number: int) -> None:
-        """Makes the namespace of a node and plugs it in; a second time does nothing."""
+        """Create a node's namespace and attach it to the bridge. Idempotent."""
         if number in self._nodes:
             return
         name, plug = namespace(number), f"plug{number}"
@@ -45,23 +44,23 @@ class Network:
         self._nodes.add(number)
 
     def cut(self, source: int, target: int, *, both: bool = True) -> None:
-        """Packets from source to target vanish, and if `both` those back; sockets stay open."""
+        """Drop all packets from source to target, and back if `both`; sockets stay open."""
         self.lose(source, target, _ALL_PACKETS)
         if both:
             self.lose(target, source, _ALL_PACKETS)
 
     def lose(self, source: int, target: int, percent: int) -> None:
-        """This share of the packets from source to target vanishes, drawn for each packet."""
+        """Randomly drop this percentage of the packets from source to target."""
         self._lost[source, target] = percent
         self._filter(target)
 
     def slow(self, number: int, rate: str) -> None:
-        """What a node sends leaves at this rate (as tc says it), and queues for up to 400 ms."""
+        """Limit a node's outbound rate (in tc syntax), queueing for up to 400 ms."""
         shape = ("tbf", "rate", rate, "burst", "16kb", "latency", "400ms")
         command("tc", "-n", namespace(number), "qdisc", "replace", "dev", "eth0", "root", *shape)
 
     def heal(self) -> None:
-        """All wires are whole and quick again."""
+        """Remove all partitions, packet loss and rate limits."""
         targets = {target for _, target in self._lost}
         self._lost.clear()
         for target in targets:
@@ -71,7 +70,7 @@ class Network:
                 command("tc", "-n", namespace(number), "qdisc", "del", "dev", "eth0", "root")
 
     def _filter(self, target: int) -> None:
-        """Replaces, in one step, what the target does not receive."""
+        """Atomically replace the target's drop rules."""
         rules = [
             f"ip saddr {address(source)} {_share(percent)} drop"
             for (source, arrives_at), percent in self._lost.items()
@@ -87,11 +86,11 @@ class Network:
             "}",
             "}",
         ]
-        command(*entering(target), "nft", "-f", "-", given="\n".join(table) + "\n")
+        command(*entering(target), "nft", "-f", "-", stdin="\n".join(table) + "\n")
 
 
 def entering(number: int) -> tuple[str, ...]:
-    """What starts a command inside the namespace of a node; the clients' is the box itself."""
+    """Return the command prefix that enters a node's namespace; clients need none."""
     return () if number == CLIENTS else ("nsenter", f"--net=/run/netns/{namespace(number)}")
 
 

@@ -1,6 +1,6 @@
-"""One chaos run inside its box: cluster, clients, nemesis, then the verdict on what was seen.
+"""Runs one chaos test inside the sandbox and writes report.json.
 
-Started by scripts/faults/chaos.py. Leaves report.json in the folder: every figure, every violation.
+Started by scripts/faults/chaos.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.chaos import sandbox, verdict
-from tests.chaos.cluster import Cluster, NotReached
+from tests.chaos.cluster import Cluster, StateNotReachedError
 from tests.chaos.nemesis import BY_KIND, Nemesis
 from tests.chaos.network import Network
 
@@ -25,13 +25,13 @@ CLIENTS_END_TIMEOUT_S = 60.0
 
 
 class Clients:
-    """The client processes; they end when told, or with the box."""
+    """The client processes."""
 
     def __init__(self, cluster: Cluster, folder: Path, seed: int, rate: float) -> None:
         self._running = [
             subprocess.Popen(
                 [
-                    *(sys.executable, "-m", "tests.chaos.workload", cluster.directory, folder),
+                    *(sys.executable, "-m", "tests.chaos.workload", cluster.endpoints_file, folder),
                     *(f"p{number}", str(CLIENTS_EACH), str(seed), str(rate / CLIENT_PROCESSES)),
                 ],
                 stdin=subprocess.PIPE,
@@ -40,7 +40,7 @@ class Clients:
         ]
 
     def end(self) -> Iterator[str]:
-        """Lets every client finish what it does; yields what went wrong with a process."""
+        """Stop the clients after their current operation; yield a message for each failure."""
         for number, process in enumerate(self._running):
             if process.stdin is not None:
                 process.stdin.close()
@@ -49,19 +49,19 @@ class Clients:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-                yield f"client process p{number} did not end: a call never came back"
+                yield f"client process p{number} did not exit: a call is hanging"
             else:
                 if code != 0:
-                    yield f"client process p{number} ended with exit code {code}"
+                    yield f"client process p{number} exited with code {code}"
 
 
 def run(arguments: argparse.Namespace) -> verdict.Verdict:
-    """The whole run; raises nothing that the cluster can cause."""
-    sandbox.furnish()
+    """Run the test. Misbehavior of the cluster is reported as violations, not raised."""
+    sandbox.prepare()
     folder: Path = arguments.directory
     cluster = Cluster(folder, arguments.nodes, Network(), arguments.mutant)
     nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), folder)
-    troubles: list[str] = []
+    problems: list[str] = []
     logs: verdict.Logs = {}
     began_s = time.monotonic()
     try:
@@ -71,35 +71,35 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         clients = Clients(cluster, folder, arguments.seed, arguments.rate)
         try:
             nemesis.wait_busy()
-            nemesis.rage(arguments.minutes * 60, arguments.faults_min, arguments.operations_min)
-        except NotReached as trouble:
-            troubles.append(f"not recovered: {trouble}")
+            nemesis.run(arguments.minutes * 60, arguments.faults_min, arguments.operations_min)
+        except StateNotReachedError as error:
+            problems.append(f"not recovered: {error}")
         finally:
-            troubles += clients.end()
+            problems += clients.end()
         logs = _settle(cluster)
-    except NotReached as trouble:
-        troubles.append(str(trouble))
+    except StateNotReachedError as error:
+        problems.append(str(error))
     finally:
         cluster.end()
         nemesis.close()
     lasted_s = time.monotonic() - began_s
-    troubles += cluster.offences
-    return verdict.judge(folder, nemesis.struck, logs, troubles, lasted_s)
+    problems += cluster.violations
+    return verdict.evaluate(folder, nemesis.injected, logs, problems, lasted_s)
 
 
 def _settle(cluster: Cluster) -> verdict.Logs:
-    """What every node tells as the whole log, once all of them have come to rest at one head."""
+    """Wait until all nodes have the same chain head, then return each node's history."""
 
-    def at_rest() -> bool:
+    def has_converged() -> bool:
         heads = cluster.heads()
         return len(heads) == len(cluster.members) and len({head[1:] for head in heads}) == 1
 
     cluster.network.heal()
-    cluster.wait_until(at_rest, "the nodes did not come to one chain head", SETTLE_TIMEOUT_S)
+    cluster.wait_until(has_converged, "the nodes did not converge", SETTLE_TIMEOUT_S)
     logs = {node.name: verdict.read_log(node.client_address) for node in cluster.members}
     for node in cluster.members:
         cluster.stop(node)
-        cluster.offences += verdict.broken_chain(node.name, node.data)
+        cluster.violations += verdict.broken_chain(node.name, node.data)
     return logs
 
 
@@ -119,9 +119,9 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     arguments = _parser().parse_args()
-    found = run(arguments)
-    (arguments.directory / "report.json").write_text(json.dumps(found.to_dict(), indent=1))
-    return 0 if not found.violations else 1
+    result = run(arguments)
+    (arguments.directory / "report.json").write_text(json.dumps(result.to_dict(), indent=1))
+    return 0 if not result.violations else 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""The box a chaos run lives in: network, mounts and processes of its own.
+"""The sandbox of a chaos run: private network, mount and PID namespaces.
 
-Everything a run makes (interfaces, namespaces, small disks, processes) is made inside the box, so
-all of it is gone when the run ends, however it ends: the kernel removes it with the last process.
+The kernel removes all interfaces, mounts and processes of a run when it ends, even after a crash.
 """
 
 from __future__ import annotations
@@ -24,25 +23,25 @@ TOOLS = {
     "tc": "iproute2",
     "unshare": "util-linux",
 }
-"""Each program a run calls, and the Debian package that has it."""
+"""The required tools and the Debian packages that provide them."""
 
-_BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+_UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
 def missing() -> str:
-    """Why no box can be made here, in a sentence; empty: one can."""
-    lacking = sorted({package for tool, package in TOOLS.items() if shutil.which(tool) is None})
-    if lacking:
-        return f"these Debian packages are not installed: {' '.join(lacking)}"
-    tried = subprocess.run([*_BOX, "true"], capture_output=True, text=True, check=False)
-    if tried.returncode != 0:
-        return f"this user may not make namespaces ({tried.stderr.strip()}); run it as root"
+    """Describe why the sandbox cannot be created, or return "" if it can."""
+    packages = sorted({package for tool, package in TOOLS.items() if shutil.which(tool) is None})
+    if packages:
+        return f"these Debian packages are not installed: {' '.join(packages)}"
+    result = subprocess.run([*_UNSHARE, "true"], capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        return f"this user may not create namespaces ({result.stderr.strip()}); run it as root"
     return ""
 
 
 def run_inside(module: str, arguments: Sequence[str]) -> int:
-    """Runs `python -m module` in a new box; returns its exit code."""
-    command = [*_BOX, sys.executable, "-m", module, *arguments]
+    """Run `python -m module` in a new sandbox and return its exit code."""
+    command = [*_UNSHARE, sys.executable, "-m", module, *arguments]
     with subprocess.Popen(command, cwd=ROOT, env=_environment()) as running:
         try:
             return running.wait()
@@ -51,23 +50,23 @@ def run_inside(module: str, arguments: Sequence[str]) -> int:
             raise
 
 
-def furnish() -> None:
-    """Called first inside the box: names of network namespaces are its own from here on."""
+def prepare() -> None:
+    """Make /run/netns private. Call this first inside the sandbox."""
     if os.getpid() != 1:
-        raise RuntimeError("this process is not in a box of its own; start it with run_inside")
+        raise RuntimeError("this process is not in a sandbox; start it with run_inside")
     names = Path("/run/netns")
     names.mkdir(parents=True, exist_ok=True)
     command("mount", "-t", "tmpfs", "netns", str(names))
 
 
-def command(*arguments: str, given: str | None = None) -> str:
-    """Runs a system tool; returns what it said, or raises with what it complained about."""
-    done = subprocess.run(arguments, input=given, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
+def command(*arguments: str, stdin: str | None = None) -> str:
+    """Run a system tool and return its output, or raise an error that includes its stderr."""
+    result = subprocess.run(arguments, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
         raise RuntimeError(
-            f"{' '.join(arguments)} failed with {done.returncode}: {done.stderr.strip()}"
+            f"{' '.join(arguments)} failed with {result.returncode}: {result.stderr.strip()}"
         )
-    return done.stdout
+    return result.stdout
 
 
 def _environment() -> dict[str, str]:

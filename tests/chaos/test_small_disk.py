@@ -19,7 +19,7 @@ from tests.helpers.waiting import eventually
 pytestmark = pytest.mark.slow
 
 # History can be trimmed after a second instead of an hour.
-IMPATIENT_DAEMON = [
+FAST_TRIM_DAEMON = [
     sys.executable,
     "-c",
     "from statehouse_server.core import limits; limits.RECEIPT_WINDOW_US = 10**6;"
@@ -39,12 +39,12 @@ def accepts(client, key, value):
 
 
 def files_with(disk, secret):
-    found = []
+    names = []
     for path in disk.rglob("*"):
         with suppress(FileNotFoundError, IsADirectoryError):
             if secret in path.read_bytes():
-                found.append(path.name)
-    return found
+                names.append(path.name)
+    return names
 
 
 def test_erasure_needs_less_space_than_the_agent_takes(tmp_path):
@@ -60,9 +60,9 @@ def test_erasure_needs_less_space_than_the_agent_takes(tmp_path):
         eventually(lambda: accepts(client, "later", 1))
 
 
-def test_a_full_node_gives_a_backup_and_is_freed_by_retention(tmp_path):
+def test_full_node_can_be_backed_up_and_is_freed_by_retention(tmp_path):
     random = Random(1)
-    node = small_disk_node(tmp_path, mib=640, daemon=IMPATIENT_DAEMON)
+    node = small_disk_node(tmp_path, mib=640, daemon=FAST_TRIM_DAEMON)
     with node as (address, disk), Statehouse(address) as client:
         client.put("other", "key", 1)
         for _ in range(400):

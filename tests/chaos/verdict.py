@@ -1,7 +1,7 @@
-"""Judges a chaos run.
+"""Evaluates a chaos run.
 
-Holds the history against both checkers and the logs of all nodes against each other, and asks
-whether the run did enough to prove anything.
+Runs both consistency checkers on the history, compares the nodes' logs, and checks that the run did
+enough work to be meaningful.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from statehouse_server.storage.table_rows import StoreFailedError
 
 from statehouse import Statehouse
 from tests.chaos.client import event_of
-from tests.chaos.faults import Struck
+from tests.chaos.faults import InjectedFault
 from tests.checkers import check, history
 from tests.checkers.violation import Violation
 from tests.helpers.chain import verify_chain
 
 ACKNOWLEDGED_BETWEEN_FAULTS_MIN = 10
-VIOLATIONS_SHOWN_A_RULE = 6
+VIOLATIONS_SHOWN_PER_RULE = 6
 READ_TIMEOUT_S = 30.0
 
 NEMESIS = "nemesis"
-"""The client that only asks whether writes succeed again."""
+"""The client name of the nemesis's probe writes."""
 
 Logs = dict[str, list[history.Event]]
-"""The whole log as each node tells it."""
+"""The complete event log of each node."""
 
 
 @dataclass
 class Verdict:
-    """What a run did and what is wrong; green only without violations."""
+    """Statistics and violations of a run. It passes only if there are no violations."""
 
     operations: int = 0
     operations_by_kind: dict[str, int] = field(default_factory=dict)
@@ -44,7 +44,7 @@ class Verdict:
     events: int = 0
     lasted_s: float = 0.0
     longest_silence_s: float = 0.0
-    """Between two acknowledged commits of any client, whatever was broken."""
+    """The longest gap between two acknowledged commits of any clients."""
     writes_again_s: list[float] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
 
@@ -52,51 +52,55 @@ class Verdict:
         return dict(vars(self))
 
 
-def judge(
-    folder: Path, struck: Sequence[Struck], logs: Logs, troubles: Iterable[str], lasted_s: float
+def evaluate(
+    folder: Path,
+    injected: Sequence[InjectedFault],
+    logs: Logs,
+    problems: Iterable[str],
+    lasted_s: float,
 ) -> Verdict:
-    """Looks at everything a run left behind."""
-    told = history.read_history(sorted(folder.glob("history-*.jsonl")))
-    told.sort(key=lambda one: one.called_at_ns)
+    """Check the recorded histories and the nodes' logs."""
+    operations = history.read_history(sorted(folder.glob("history-*.jsonl")))
+    operations.sort(key=lambda item: item.called_at_ns)
     events = next(iter(logs.values()), [])
-    violations = [*troubles, *_surprises(folder)]
-    found = Verdict(
-        operations=len(told),
-        faults=len(struck),
-        faults_by_kind=dict(Counter(one.kind for one in struck)),
+    violations = [*problems, *_client_errors(folder)]
+    verdict = Verdict(
+        operations=len(operations),
+        faults=len(injected),
+        faults_by_kind=dict(Counter(item.kind for item in injected)),
         events=len(events),
         lasted_s=round(lasted_s, 1),
-        longest_silence_s=_longest_silence_s(told),
-        writes_again_s=sorted(round(one.writes_again_s, 2) for one in struck),
+        longest_silence_s=_longest_silence_s(operations),
+        writes_again_s=sorted(round(item.writes_again_s, 2) for item in injected),
         violations=violations,
     )
     if logs:
-        report = check.check_all(told, events)
-        found.operations_by_kind = dict(report.counts)
+        report = check.check_all(operations, events)
+        verdict.operations_by_kind = dict(report.counts)
         violations += _first_of_each_rule(report.violations)
         violations += [f"undecided: key {key}" for key in report.undecided]
-        violations += [str(one) for one in check.check_replicas(logs)]
-    violations += _too_little(told, struck)
-    return found
+        violations += [str(item) for item in check.check_replicas(logs)]
+    violations += _insufficient_coverage(operations, injected)
+    return verdict
 
 
 def read_log(address: str) -> list[history.Event]:
-    """Every event this one node has applied."""
+    """Return all events that this node has applied."""
     with Statehouse(address, timeout=READ_TIMEOUT_S) as client:
         return [event_of(event) for event in client.replay(stale=True)]
 
 
-def _first_of_each_rule(found: Sequence[Violation]) -> Iterator[str]:
-    """A broken rule is broken often; what it takes to see that is enough."""
+def _first_of_each_rule(violations: Sequence[Violation]) -> Iterator[str]:
+    """Limit the output, because a broken rule is usually violated many times."""
     shown: Counter[str] = Counter()
-    for one in found:
-        shown[one.rule] += 1
-        if shown[one.rule] <= VIOLATIONS_SHOWN_A_RULE:
-            yield str(one)
+    for item in violations:
+        shown[item.rule] += 1
+        if shown[item.rule] <= VIOLATIONS_SHOWN_PER_RULE:
+            yield str(item)
 
 
 def broken_chain(name: str, data: Path) -> list[str]:
-    """What is wrong with the events and values on the disk of a stopped node."""
+    """Verify the hash chain on a stopped node's disk and return any errors."""
     try:
         verify_chain(data)
     except StoreFailedError as error:
@@ -104,28 +108,31 @@ def broken_chain(name: str, data: Path) -> list[str]:
     return []
 
 
-def _longest_silence_s(told: Sequence[history.Operation]) -> float:
+def _longest_silence_s(operations: Sequence[history.Operation]) -> float:
     acknowledged = sorted(
-        one.returned_at_ns or 0
-        for one in told
-        if isinstance(one, history.Commit) and one.outcome == history.OK
+        item.returned_at_ns or 0
+        for item in operations
+        if isinstance(item, history.Commit) and item.outcome == history.OK
     )
     gaps = (later - earlier for earlier, later in pairwise(acknowledged))
     return round(max(gaps, default=0) / 1e9, 2)
 
 
-def _surprises(folder: Path) -> Iterator[str]:
-    for path in sorted(folder.glob("surprises-*.txt")):
+def _client_errors(folder: Path) -> Iterator[str]:
+    for path in sorted(folder.glob("errors-*.txt")):
         yield f"{path.name}: {path.read_text()}"
 
 
-def _too_little(told: Sequence[history.Operation], struck: Sequence[Struck]) -> Iterator[str]:
-    """A run that did nothing proves nothing."""
-    if not struck:
-        yield "too little: no fault"
+def _insufficient_coverage(
+    operations: Sequence[history.Operation], injected: Sequence[InjectedFault]
+) -> Iterator[str]:
+    """Report a run without faults, or with too few operations around a fault."""
+    if not injected:
+        yield "insufficient coverage: no fault"
         return
-    returned = sorted(one.returned_at_ns or 0 for one in told if one.outcome == history.OK)
-    for one in struck:
-        count = sum(one.began_ns <= at_ns <= one.ended_ns for at_ns in returned)
+    returned = sorted(item.returned_at_ns or 0 for item in operations if item.outcome == history.OK)
+    for item in injected:
+        count = sum(item.began_ns <= at_ns <= item.ended_ns for at_ns in returned)
         if count < ACKNOWLEDGED_BETWEEN_FAULTS_MIN:
-            yield f"too little: {count} answers in the time of {one.kind} at {one.from_s} s"
+            fault = f"{item.kind} at {item.from_s} s"
+            yield f"insufficient coverage: {count} operations succeeded during {fault}"

@@ -1,10 +1,9 @@
-"""One client process of a chaos run: a few clients that write and read at random and note it all.
+"""A client process of a chaos run: several clients that perform and record random operations.
 
-    python -m tests.chaos.workload DIRECTORY FOLDER NAME CLIENTS SEED OPERATIONS_PER_SECOND
+    python -m tests.chaos.workload ENDPOINTS_FILE DIR NAME CLIENTS SEED OPERATIONS_PER_SECOND
 
-DIRECTORY is a file with the addresses of the nodes there are. Runs until standard input ends. What
-happened lies in FOLDER/history-NAME.jsonl, and what must not happen to a client, whatever becomes
-of the cluster, in FOLDER/surprises-NAME.txt.
+Runs until standard input closes. The history is written to DIR/history-NAME.jsonl, and errors that
+no fault should cause to DIR/errors-NAME.txt.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from tests.chaos.client import Client
 from tests.checkers.history import Recorder
 
 CLIENT_TIMEOUTS_S = (2.0, 4.0, 8.0)
-NEW_CONNECTION_SHARE = 0.002
+RECONNECT_PROBABILITY = 0.002
 
 Mix = tuple[tuple[str, int], ...]
 
@@ -38,44 +37,48 @@ WRITER: Mix = (
     ("scan", 3),
     ("replay", 1),
 )
-"""What most clients do, and how often."""
+"""The operations of most clients, with their weights."""
 
 READER: Mix = (("get", 10), ("get_many", 3), ("scan", 1))
-"""What the last client of each process does: it waits for no commit, so it goes on asking a leader
-that lost the lead without knowing it."""
+"""The mix of each process's last client.
+
+It never blocks on a commit, so it keeps reading from a deposed leader.
+"""
 
 
-def live(
-    client: Client, mix: Mix, draw: random.Random, rate: float, stopped: threading.Event
+def run_client(
+    client: Client, mix: Mix, rng: random.Random, rate: float, stopped: threading.Event
 ) -> None:
-    """Operations one after the other, at most `rate` a second, until stopped."""
-    names, shares = zip(*mix, strict=True)
+    """Perform at most `rate` operations per second until stopped."""
+    names, weights = zip(*mix, strict=True)
     actions: dict[str, Callable[[], None]] = {name: getattr(client, name) for name in names}
     next_s = time.monotonic()
     while not stopped.is_set():
-        if draw.random() < NEW_CONNECTION_SHARE:
+        if rng.random() < RECONNECT_PROBABILITY:
             client.reconnect()
-        actions[draw.choices(names, shares)[0]]()
-        next_s = max(next_s + draw.expovariate(rate), time.monotonic() - 1.0)
+        actions[rng.choices(names, weights)[0]]()
+        next_s = max(next_s + rng.expovariate(rate), time.monotonic() - 1.0)
         stopped.wait(next_s - time.monotonic())
 
 
-def main(directory: Path, folder: Path, name: str, clients: int, seed: int, rate: float) -> None:
-    """Starts the clients, and ends them with standard input."""
+def main(
+    endpoints_file: Path, folder: Path, name: str, clients: int, seed: int, rate: float
+) -> None:
+    """Run the clients until standard input closes."""
     recorder = Recorder(folder / f"history-{name}.jsonl")
-    surprises = folder / f"surprises-{name}.txt"
+    errors_file = folder / f"errors-{name}.txt"
     stopped = threading.Event()
 
     def run(number: int) -> None:
-        draw = random.Random(f"{seed} {name} {number}")
+        rng = random.Random(f"{seed} {name} {number}")
         timeout_s = CLIENT_TIMEOUTS_S[number % len(CLIENT_TIMEOUTS_S)]
         mix = READER if number == clients - 1 else WRITER
         try:
-            client = Client(f"{name}.{number}", directory, timeout_s, draw, recorder)
-            live(client, mix, draw, rate / clients, stopped)
+            client = Client(f"{name}.{number}", endpoints_file, timeout_s, rng, recorder)
+            run_client(client, mix, rng, rate / clients, stopped)
             client.close()
         except Exception:
-            with surprises.open("a") as file:
+            with errors_file.open("a") as file:
                 file.write(f"client {name}.{number}: {traceback.format_exc()}\n")
 
     threads = [threading.Thread(target=run, args=(number,)) for number in range(clients)]
@@ -89,5 +92,5 @@ def main(directory: Path, folder: Path, name: str, clients: int, seed: int, rate
 
 
 if __name__ == "__main__":
-    directory, folder, name, clients, seed, rate = sys.argv[1:]
-    main(Path(directory), Path(folder), name, int(clients), int(seed), float(rate))
+    endpoints_file, folder, name, clients, seed, rate = sys.argv[1:]
+    main(Path(endpoints_file), Path(folder), name, int(clients), int(seed), float(rate))

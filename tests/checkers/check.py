@@ -1,7 +1,7 @@
-"""One call for all checkers: `check_all(history, events)` says what is wrong with a recorded run.
+"""The entry points of the consistency checkers.
 
-`events` is the whole log, from commit_ts 1, replayed after the run has ended and every node has
-come to rest; `check_replicas` compares the logs that single nodes tell.
+`check_all(history, events)` checks a recorded run, where `events` is the complete log from
+commit_ts 1, read after all nodes have converged. `check_replicas` compares the nodes' logs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.checkers.violation import Violation
 
 @dataclass(frozen=True)
 class Report:
-    """What was checked and what was found; `ok` only when nothing is wrong and all is decided."""
+    """The result of a check. It is `ok` only without violations and undecided keys."""
 
     counts: Mapping[str, int]
     """Operations by kind and outcome ("commit ok", "get failed", ...), and "events"."""
@@ -46,21 +46,21 @@ def check_all(
     events: Sequence[Event],
     limits: linearizability.Limits = linearizability.LIMITS,
 ) -> Report:
-    """Both checkers over the whole run. Raises MalformedHistory if the recording is wrong."""
+    """Run both checkers. Raises MalformedHistory if the recording itself is invalid."""
     validate(history)
-    told = linearizability.check(linearizability.resolve(history, events), limits)
+    result = linearizability.check(linearizability.resolve(history, events), limits)
     return Report(
         counts=_counts(history, events),
-        violations=(*order.check(history, events), *told.violations),
-        undecided=told.undecided,
+        violations=(*order.check(history, events), *result.violations),
+        undecided=result.undecided,
     )
 
 
 def check_replicas(logs: Mapping[str, Sequence[Event]]) -> list[Violation]:
-    """Every node tells the same events, chain included, as far as it tells any."""
+    """Check that the nodes agree on every event they have, including its hash."""
     return list(order.replicas_agree(logs))
 
 
 def _counts(history: Sequence[Operation], events: Sequence[Event]) -> dict[str, int]:
-    counts = Counter(f"{type(one).__name__.lower()} {one.outcome}" for one in history)
+    counts = Counter(f"{type(op).__name__.lower()} {op.outcome}" for op in history)
     return {**counts, "events": len(events)}

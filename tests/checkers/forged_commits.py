@@ -1,4 +1,4 @@
-"""Bad histories in which a commit went wrong: lost, doubled, torn, out of order, not allowed."""
+"""Invalid histories with a lost, duplicated, partial, reordered or wrongly decided commit."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from tests.checkers.forging import (
     ORDER,
     Kinds,
     commits_of,
-    doubtful_keys,
     gets_of,
     inserted,
     keys_of,
+    observed_after,
     pick,
     precedes,
-    told_after,
+    uncertain_keys,
 )
 from tests.checkers.history import FAILED, OK, UNKNOWN, Commit, Precondition, Write
+from tests.checkers.rewriting import rewritten_for, sent, swapped
 from tests.checkers.traffic import Recorded
-from tests.checkers.worlds import retold, sent, swapped
 
 KINDS = Kinds()
 
@@ -31,75 +31,75 @@ KINDS = Kinds()
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def lost_write(rng: random.Random, run: Recorded) -> Recorded | None:
-    """Acknowledged, and then the world goes on as if it had never been."""
+    """An acknowledged commit disappears from the log and from all later responses."""
     gets = gets_of(run)
-    doubtful = doubtful_keys(run)
+    uncertain = uncertain_keys(run)
     victim = pick(
         rng,
         (
-            one
-            for one in commits_of(run)
-            if any(precedes(one, get) and (keys_of(one) - doubtful) & set(get.keys) for get in gets)
+            op
+            for op in commits_of(run)
+            if any(precedes(op, get) and (keys_of(op) - uncertain) & set(get.keys) for get in gets)
         ),
     )
     if victim is None:
         return None
-    log = [one for one in sent(run.events) if one[0] != victim.txn_id]
-    return retold(run, log, lambda old: old - (old >= victim.commit_ts))
+    log = [op for op in sent(run.events) if op[0] != victim.txn_id]
+    return rewritten_for(run, log, lambda old: old - (old >= victim.commit_ts))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def applied_twice(rng: random.Random, run: Recorded) -> Recorded | None:
-    """An acknowledged commit is applied again later, as by a retry that doubles."""
+    """An acknowledged commit is applied again later, as by a non-idempotent retry."""
     return _doubled(rng, run, commits_of(run))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def unknown_applied_twice(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit nobody knows the end of has taken effect two times."""
+    """A commit with an unknown outcome takes effect twice."""
     return _doubled(rng, run, commits_of(run, UNKNOWN))
 
 
 def _doubled(rng: random.Random, run: Recorded, victims: list[Commit]) -> Recorded | None:
-    places = {event.txn_id: event.commit_ts for event in run.events}
-    found = []
-    for one in victims:
-        sure = keys_of(one) - doubtful_keys(run, but=one)
-        first = places.get(one.txn_id, len(run.events))
-        found += [
-            (one, place)
-            for place in range(first, len(run.events))
-            if any(told_after(run, key, place) for key in sure)
+    commit_ts_of = {event.txn_id: event.commit_ts for event in run.events}
+    candidates = []
+    for op in victims:
+        certain_keys = keys_of(op) - uncertain_keys(run, but=op)
+        first = commit_ts_of.get(op.txn_id, len(run.events))
+        candidates += [
+            (op, index)
+            for index in range(first, len(run.events))
+            if any(observed_after(run, key, index) for key in certain_keys)
         ]
-    choice = pick(rng, found)
+    choice = pick(rng, candidates)
     return choice and inserted(run, choice[1], choice[0].txn_id, choice[0].writes)
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def failed_took_effect(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit that was refused for certain is in the log, and seen."""
-    found = []
-    for one in commits_of(run, FAILED):
-        sure = keys_of(one) - doubtful_keys(run)
-        found += [
-            (one, place)
-            for place in range(len(run.events))
-            if any(told_after(run, key, place) for key in sure)
+    """A commit that definitely failed is in the log and is observed."""
+    candidates = []
+    for op in commits_of(run, FAILED):
+        certain_keys = keys_of(op) - uncertain_keys(run)
+        candidates += [
+            (op, index)
+            for index in range(len(run.events))
+            if any(observed_after(run, key, index) for key in certain_keys)
         ]
-    choice = pick(rng, found)
+    choice = pick(rng, candidates)
     return choice and inserted(run, choice[1], choice[0].txn_id, choice[0].writes)
 
 
 @KINDS.seen_by(ORDER)
-def nobody_sent_it(rng: random.Random, run: Recorded) -> Recorded | None:
+def phantom_commit(rng: random.Random, run: Recorded) -> Recorded | None:
     """The log has a commit that no client made."""
-    place = rng.randint(0, len(run.events))
-    return inserted(run, place, "stranger", (Write("a/0", "stranger"),))
+    index = rng.randint(0, len(run.events))
+    return inserted(run, index, "phantom", (Write("a/0", "phantom"),))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def split_brain(rng: random.Random, run: Recorded) -> Recorded | None:
-    """Two leaders each give the same commit_ts and version away."""
+    """Two leaders assign the same commit_ts and version."""
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
@@ -119,20 +119,20 @@ def split_brain(rng: random.Random, run: Recorded) -> Recorded | None:
 
 @KINDS.seen_by(ORDER)
 def half_applied(rng: random.Random, run: Recorded) -> Recorded | None:
-    """Of a commit's writes only some are in the log."""
-    victim = pick(rng, (one for one in commits_of(run) if len(one.writes) > 1))
+    """Only some of a commit's writes are in the log."""
+    victim = pick(rng, (op for op in commits_of(run) if len(op.writes) > 1))
     if victim is None:
         return None
     log = [
         (txn_id, writes[:-1] if txn_id == victim.txn_id else writes)
         for txn_id, writes in sent(run.events)
     ]
-    return retold(run, log, lambda old: old)
+    return rewritten_for(run, log, lambda old: old)
 
 
 @KINDS.seen_by(ORDER)
 def other_content(rng: random.Random, run: Recorded) -> Recorded | None:
-    """The log has another value than was sent."""
+    """The log has a different value than the one sent."""
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
@@ -141,12 +141,12 @@ def other_content(rng: random.Random, run: Recorded) -> Recorded | None:
         (txn_id, wrong if txn_id == victim.txn_id else writes)
         for txn_id, writes in sent(run.events)
     ]
-    return retold(run, log, lambda old: old)
+    return rewritten_for(run, log, lambda old: old)
 
 
 @KINDS.seen_by(ORDER)
-def told_wrong_version(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit is told versions which are not those it made."""
+def reports_wrong_version(rng: random.Random, run: Recorded) -> Recorded | None:
+    """A commit's response reports the wrong versions."""
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
@@ -155,8 +155,8 @@ def told_wrong_version(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def told_wrong_commit_ts(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit is told a commit_ts that is not its own."""
+def reports_wrong_commit_ts(rng: random.Random, run: Recorded) -> Recorded | None:
+    """A commit's response reports the wrong commit_ts."""
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
@@ -169,24 +169,24 @@ def told_wrong_commit_ts(rng: random.Random, run: Recorded) -> Recorded | None:
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def reordered(rng: random.Random, run: Recorded) -> Recorded | None:
-    """Two commits of one key stand in the log against real time."""
-    by_ts = {one.commit_ts: one for one in commits_of(run)}
+    """Two commits of the same key are logged in violation of real-time order."""
+    by_ts = {op.commit_ts: op for op in commits_of(run)}
     pair = pick(
         rng,
         (
-            (one, by_ts[one.commit_ts + 1])
-            for one in by_ts.values()
-            if one.commit_ts + 1 in by_ts
-            and precedes(one, by_ts[one.commit_ts + 1])
-            and keys_of(one) & keys_of(by_ts[one.commit_ts + 1])
+            (op, by_ts[op.commit_ts + 1])
+            for op in by_ts.values()
+            if op.commit_ts + 1 in by_ts
+            and precedes(op, by_ts[op.commit_ts + 1])
+            and keys_of(op) & keys_of(by_ts[op.commit_ts + 1])
         ),
     )
     if pair is None:
         return None
     log = sent(run.events)
-    place = pair[0].commit_ts - 1
-    log[place], log[place + 1] = log[place + 1], log[place]
-    return retold(run, log, lambda old: old)
+    index = pair[0].commit_ts - 1
+    log[index], log[index + 1] = log[index + 1], log[index]
+    return rewritten_for(run, log, lambda old: old)
 
 
 # -- Preconditions
@@ -194,19 +194,19 @@ def reordered(rng: random.Random, run: Recorded) -> Recorded | None:
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def precondition_ignored(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit was applied although what it demanded was not so."""
+    """A commit is applied although its precondition failed."""
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
-    demands = (Precondition(victim.writes[0].key, "version", 1_000_000),)
-    return swapped(run, victim, replace(victim, preconditions=demands))
+    preconditions = (Precondition(victim.writes[0].key, "version", 1_000_000),)
+    return swapped(run, victim, replace(victim, preconditions=preconditions))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def refused_for_nothing(rng: random.Random, run: Recorded) -> Recorded | None:
-    """A commit was refused although what it demanded was so all the time."""
+def spurious_conflict(rng: random.Random, run: Recorded) -> Recorded | None:
+    """A commit is rejected although its precondition held throughout."""
     victim = pick(rng, commits_of(run, FAILED))
     if victim is None:
         return None
-    demands = (Precondition("never written", rng.choice(("absent", "version"))),)
-    return swapped(run, victim, replace(victim, preconditions=demands, conflict=True))
+    preconditions = (Precondition("never written", rng.choice(("absent", "version"))),)
+    return swapped(run, victim, replace(victim, preconditions=preconditions, conflict=True))

@@ -1,10 +1,10 @@
-"""Every kind of bad history by its name, with the checkers that must see it."""
+"""All kinds of invalid histories by name, with the checkers that must reject them."""
 
 from __future__ import annotations
 
-from tests.checkers import forged_answers, forged_commits
+from tests.checkers import forged_commits, forged_responses
 from tests.checkers.forging import LINEARIZABILITY, ORDER, Forgery
 
-FORGERIES: dict[str, Forgery] = {**forged_commits.KINDS, **forged_answers.KINDS}
+FORGERIES: dict[str, Forgery] = {**forged_commits.KINDS, **forged_responses.KINDS}
 
 __all__ = ["FORGERIES", "LINEARIZABILITY", "ORDER", "Forgery"]

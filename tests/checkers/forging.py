@@ -1,7 +1,7 @@
-"""What all forgers share: how a kind of bad history is registered, and how victims are found.
+"""Shared code of the forgers, which turn a valid run into an invalid one.
 
-A forger takes a good run and returns a bad one, or None if this run offers it no victim. What it
-returns is bad for certain: the victim is chosen so that no order can excuse it.
+A forger returns None if the run has no suitable victim. Victims are chosen so that no ordering can
+make the result valid.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from tests.checkers.history import OK, UNKNOWN, Commit, Get, Operation, Read, Write
+from tests.checkers.rewriting import rewritten_for, sent, store_of, swapped, with_response
 from tests.checkers.traffic import Recorded
-from tests.checkers.worlds import answered, retold, sent, store_of, swapped
 
-Thing = TypeVar("Thing")
+T = TypeVar("T")
 
 Forger = Callable[[random.Random, Recorded], Recorded | None]
 
@@ -27,17 +27,17 @@ LINEARIZABILITY = "linearizability"
 
 @dataclass(frozen=True)
 class Forgery:
-    """A kind of bad history, and who must reject it."""
+    """A kind of invalid history, and the checkers that must reject it."""
 
     forge: Forger
     seen_by: tuple[str, ...]
 
 
 class Kinds(dict[str, Forgery]):
-    """Kinds of bad histories by the names of their forgers."""
+    """A registry of forgeries by function name."""
 
     def seen_by(self, *checkers: str) -> Callable[[Forger], Forger]:
-        """Registers the forger below it."""
+        """Return a decorator that registers a forger."""
 
         def registered(forger: Forger) -> Forger:
             self[forger.__name__] = Forgery(forger, checkers)
@@ -49,54 +49,54 @@ class Kinds(dict[str, Forgery]):
 # -- Choosing victims
 
 
-def pick(rng: random.Random, found: Iterable[Thing]) -> Thing | None:
-    among = list(found)
-    return rng.choice(among) if among else None
+def pick(rng: random.Random, candidates: Iterable[T]) -> T | None:
+    choices = list(candidates)
+    return rng.choice(choices) if choices else None
 
 
 def commits_of(run: Recorded, outcome: str = OK) -> list[Commit]:
-    return [one for one in run.history if isinstance(one, Commit) and one.outcome == outcome]
+    return [op for op in run.history if isinstance(op, Commit) and op.outcome == outcome]
 
 
 def gets_of(run: Recorded, *, past: bool = False) -> list[Get]:
-    """Gets by default: those of now, from the leader."""
+    """Return the successful linearizable gets, or the historical ones if `past`."""
     return [
-        one
-        for one in run.history
-        if isinstance(one, Get)
-        and one.outcome == OK
-        and (one.at is not None if past else one.at is None and not one.stale)
+        op
+        for op in run.history
+        if isinstance(op, Get)
+        and op.outcome == OK
+        and (op.at is not None if past else op.at is None and not op.stale)
     ]
 
 
-def precedes(one: Operation, other: Operation) -> bool:
-    return one.returned_at_ns is not None and one.returned_at_ns < other.called_at_ns
+def precedes(op: Operation, other: Operation) -> bool:
+    return op.returned_at_ns is not None and op.returned_at_ns < other.called_at_ns
 
 
-def keys_of(one: Commit) -> set[str]:
-    return {write.key for write in one.writes}
+def keys_of(op: Commit) -> set[str]:
+    return {write.key for write in op.writes}
 
 
-def doubtful_keys(run: Recorded, but: Commit | None = None) -> set[str]:
-    """Keys of unknown commits, which could stand in for a write that never was."""
-    return {key for one in commits_of(run, UNKNOWN) if one is not but for key in keys_of(one)}
+def uncertain_keys(run: Recorded, but: Commit | None = None) -> set[str]:
+    """Return the keys of unknown commits, which could explain a forged write."""
+    return {key for op in commits_of(run, UNKNOWN) if op is not but for key in keys_of(op)}
 
 
-def told_after(run: Recorded, key: str, commit_ts: int) -> bool:
-    """Whether someone was told the key's version, as of a later commit or a later read."""
-    return any(key in keys_of(one) and one.commit_ts > commit_ts for one in commits_of(run)) or any(
-        key in one.keys and one.served_at > commit_ts for one in gets_of(run)
+def observed_after(run: Recorded, key: str, commit_ts: int) -> bool:
+    """Return whether a commit or read after `commit_ts` observed the key's version."""
+    return any(key in keys_of(op) and op.commit_ts > commit_ts for op in commits_of(run)) or any(
+        key in op.keys and op.served_at > commit_ts for op in gets_of(run)
     )
 
 
-def inserted(run: Recorded, place: int, txn_id: str, writes: tuple[Write, ...]) -> Recorded:
-    """The world in which the log holds one commit more, after commit_ts `place`."""
+def inserted(run: Recorded, position: int, txn_id: str, writes: tuple[Write, ...]) -> Recorded:
+    """Return the run with an extra commit in the log after commit_ts `position`."""
     log = sent(run.events)
-    log.insert(place, (txn_id, writes))
-    return retold(run, log, lambda old: old + 1 if old > place else old)
+    log.insert(position, (txn_id, writes))
+    return rewritten_for(run, log, lambda old: old + 1 if old > position else old)
 
 
-def served(run: Recorded, one: Read, served_at: int) -> Recorded:
+def served(run: Recorded, op: Read, served_at: int) -> Recorded:
     return swapped(
-        run, one, answered(store_of(sent(run.events)), replace(one, served_at=served_at))
+        run, op, with_response(store_of(sent(run.events)), replace(op, served_at=served_at))
     )

@@ -1,10 +1,9 @@
-"""What clients did and were told, and what the log says: the records the checkers work on.
+"""The recorded client operations and log events that the checkers work on.
 
-A history is a list of operations, those of one client in the order it made them. Each is recorded
-by the process that made it, with `now_ns`: one clock for all processes of a machine. A key is one
-flat name; who tests several agents joins the parts ("agent/key"). A value is text: who writes other
-values records their JSON text, so that 1, 1.0 and true differ. None as a value means that there is
-none: deleted, or never written. Nothing here knows how a history is checked.
+A history is a list of operations in which each client's are in program order. Times come from
+`now_ns`, a clock shared by all processes of a machine. Keys are flat names, such as "agent/key".
+Values are text, so JSON values are recorded in serialized form to keep 1, 1.0 and true distinct. A
+value of None means deleted or never written.
 """
 
 from __future__ import annotations
@@ -28,18 +27,18 @@ now_ns = time.monotonic_ns
 
 
 class MalformedHistory(Exception):
-    """The recording itself is wrong, so nothing can be said about the system."""
+    """The recording is invalid, so it says nothing about the system under test."""
 
 
 class Write(Struct, frozen=True, array_like=True, gc=False):
-    """One write of a commit; value None: a delete."""
+    """One write of a commit; a value of None is a delete."""
 
     key: str
     value: str | None
 
 
 class Precondition(Struct, frozen=True, array_like=True, gc=False):
-    """What a commit demands of a key, as in the product; `number` is a version or a commit_ts."""
+    """A commit's condition on a key; `number` is a version or a commit_ts."""
 
     key: str
     expectation: Literal["version", "absent", "unchanged_since"]
@@ -47,7 +46,7 @@ class Precondition(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Row(Struct, frozen=True, array_like=True, gc=False):
-    """What a read was told of one key; version 0: never written; commit_ts None: not told."""
+    """A key as returned by a read. Version 0 means never written; commit_ts may be unknown."""
 
     key: str
     version: int
@@ -56,7 +55,7 @@ class Row(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Written(Struct, frozen=True, array_like=True, gc=False):
-    """One write as the log tells it, with the version it made."""
+    """A write in the log, with the version it created."""
 
     key: str
     version: int
@@ -64,7 +63,7 @@ class Written(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Event(Struct, frozen=True, array_like=True, gc=False):
-    """One committed transaction as the log tells it; `chain` is its hash in hex, if known."""
+    """A committed transaction in the log; `chain` is its hash in hex, if known."""
 
     commit_ts: int
     txn_id: str
@@ -74,10 +73,11 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
 
 
 class _Operation(Struct, kw_only=True, tag_field="kind", gc=False):
-    """What every operation has: who, when, and how it ended.
+    """The fields common to all operations.
 
-    A client does one thing at a time; "ok" and "failed" have a `returned_at_ns`. "failed" is
-    definite: nothing was done. "unknown": it may take effect at any time after the call, or never.
+    Clients are sequential. Outcomes "ok" and "failed" have a `returned_at_ns`, and "failed" means
+    that the operation had no effect. An "unknown" operation may take effect at any time after its
+    call, or never.
     """
 
     client: str
@@ -87,35 +87,35 @@ class _Operation(Struct, kw_only=True, tag_field="kind", gc=False):
 
 
 class Commit(_Operation, tag="commit", gc=False):
-    """One transaction. Every attempt to commit it, until the client gave up, is one operation."""
+    """A transaction. All attempts to commit it count as one operation."""
 
     txn_id: str
-    """As the log tells it; no two commits of a history share one."""
+    """Unique within a history."""
     writes: tuple[Write, ...]
     preconditions: tuple[Precondition, ...] = ()
     conflict: bool = False
     """Failed because a precondition did not hold."""
     commit_ts: int = 0
     versions: tuple[int, ...] = ()
-    """One for each write; empty: not told."""
+    """One per write, or empty if not recorded."""
 
 
 class Get(_Operation, tag="get", gc=False):
-    """A read of one or several keys at one commit_ts; `rows` stand in the order of the keys."""
+    """A read of one or more keys at one commit_ts; `rows` are in the order of `keys`."""
 
     keys: tuple[str, ...]
     at: int | None = None
-    """The commit_ts asked for; None: now."""
+    """The requested commit_ts, or None for the latest."""
     stale: bool = False
-    """A stale read: true at served_at, which may lie in the past."""
+    """A stale read is correct as of served_at, which may be in the past."""
     served_at: int = 0
     rows: tuple[Row, ...] = ()
 
 
 class Scan(_Operation, tag="scan", gc=False):
-    """A read of all live keys with a prefix, in bytewise order. As `Get` otherwise.
+    """A read of all live keys with a prefix, in bytewise order; otherwise like `Get`.
 
-    An answer that does not tell its served_at cannot be placed, so it is not recorded.
+    A response without a served_at cannot be ordered and is not recorded.
     """
 
     prefix: str
@@ -126,16 +126,16 @@ class Scan(_Operation, tag="scan", gc=False):
 
 
 class Replay(_Operation, tag="replay", gc=False):
-    """The log's events after a commit_ts and through served_at, each with its writes in scope.
+    """A read of the log's events in the range (after, served_at].
 
-    A bounded replay from the leader tells a served_at as any read does. A follower, and who read
-    only up to some event, records the last event's commit_ts as served_at and sets `stale`.
+    A bounded replay from the leader reports served_at like any other read. A watcher, or a reader
+    that stopped early, records its last event's commit_ts as served_at and sets `stale`.
     """
 
     after: int
-    """Events from the next commit_ts on."""
+    """The exclusive start of the range."""
     prefix: str = ""
-    """Only writes of keys with this prefix, and only events that have one; "": everything."""
+    """Restricts the replay to writes of keys with this prefix, and to events that have any."""
     stale: bool = False
     served_at: int = 0
     events: tuple[Event, ...] = ()
@@ -149,10 +149,10 @@ _decode = msgspec.json.Decoder(Operation).decode
 
 
 class Recorder:
-    """Appends operations to a file of JSON lines; any thread may add.
+    """Appends operations to a JSON Lines file. Thread-safe.
 
-    A process that may be killed adds a commit twice: before it is sent, as unknown, and after. The
-    last line of a txn_id counts.
+    A process that may be killed records each commit twice: as unknown before sending it, and again
+    with its outcome. The last line for a txn_id wins.
     """
 
     def __init__(self, path: Path) -> None:
@@ -160,7 +160,7 @@ class Recorder:
         self._lock = threading.Lock()
 
     def add(self, operation: Operation) -> None:
-        """Hands the line to the kernel, so that it outlives this process."""
+        """Write the line unbuffered, so that it survives a crash of this process."""
         line = _encode(operation) + b"\n"
         with self._lock:
             self._file.write(line)
@@ -170,25 +170,25 @@ class Recorder:
 
 
 class Progress:
-    """Counts what the recorders of a folder have told so far; each look reads only what is new."""
+    """Incrementally counts the operations recorded in a directory."""
 
     def __init__(self, folder: Path) -> None:
         self.operations = 0
-        self.answers = 0
+        self.successes = 0
         """Operations that succeeded."""
         self._folder = folder
         self._read_bytes: dict[Path, int] = {}
 
-    def look(self) -> Self:
+    def refresh(self) -> Self:
         for path in self._folder.glob("history-*.jsonl"):
             begin = self._read_bytes.get(path, 0)
             with path.open("rb") as file:
                 file.seek(begin)
                 new = file.read()
-            whole = new[: new.rfind(b"\n") + 1]
-            self._read_bytes[path] = begin + len(whole)
-            self.operations += whole.count(b"\n")
-            self.answers += whole.count(b'"outcome":"ok"')
+            complete_lines = new[: new.rfind(b"\n") + 1]
+            self._read_bytes[path] = begin + len(complete_lines)
+            self.operations += complete_lines.count(b"\n")
+            self.successes += complete_lines.count(b'"outcome":"ok"')
         return self
 
 
@@ -198,7 +198,7 @@ def write_history(path: Path, history: Iterable[Operation]) -> None:
 
 
 def read_history(paths: Iterable[Path]) -> list[Operation]:
-    """The operations of all files; a torn last line (its process was killed) is left out."""
+    """Read the operations of all files, ignoring a torn last line."""
     operations: list[Operation] = []
     for path in paths:
         lines = path.read_bytes().split(b"\n")
@@ -211,38 +211,38 @@ def read_history(paths: Iterable[Path]) -> list[Operation]:
 
 
 def _last_of_each(operations: list[Operation]) -> list[Operation]:
-    last = {one.txn_id: one for one in operations if isinstance(one, Commit)}
-    return [one for one in operations if not isinstance(one, Commit) or last[one.txn_id] is one]
+    last = {op.txn_id: op for op in operations if isinstance(op, Commit)}
+    return [op for op in operations if not isinstance(op, Commit) or last[op.txn_id] is op]
 
 
 def validate(history: Sequence[Operation]) -> None:
-    """Raises MalformedHistory for what no recording of sequential clients can hold."""
+    """Raise MalformedHistory if sequential clients could not have produced the history."""
     txn_ids: set[str] = set()
     free_at_ns: dict[str, int] = {}
-    for place, one in enumerate(history):
-        if wrong := _wrong(one, free_at_ns.get(one.client)):
-            raise MalformedHistory(f"operation {place}: {wrong}: {one}")
-        if isinstance(one, Commit):
-            if one.txn_id in txn_ids:
-                raise MalformedHistory(f"operation {place}: its txn_id was used before: {one}")
-            txn_ids.add(one.txn_id)
-        free_at_ns[one.client] = one.returned_at_ns or one.called_at_ns
+    for index, op in enumerate(history):
+        if problem := _problem_with(op, free_at_ns.get(op.client)):
+            raise MalformedHistory(f"operation {index}: {problem}: {op}")
+        if isinstance(op, Commit):
+            if op.txn_id in txn_ids:
+                raise MalformedHistory(f"operation {index}: its txn_id was used before: {op}")
+            txn_ids.add(op.txn_id)
+        free_at_ns[op.client] = op.returned_at_ns or op.called_at_ns
 
 
-def _wrong(one: Operation, client_free_at_ns: int | None) -> str:
-    if client_free_at_ns is not None and one.called_at_ns < client_free_at_ns:
+def _problem_with(op: Operation, client_free_at_ns: int | None) -> str:
+    if client_free_at_ns is not None and op.called_at_ns < client_free_at_ns:
         return "its client was still busy, or its lines are out of order"
-    if one.returned_at_ns is None:
-        return "" if one.outcome == UNKNOWN else "it ended, but not when"
-    if one.returned_at_ns < one.called_at_ns:
+    if op.returned_at_ns is None:
+        return "" if op.outcome == UNKNOWN else "it has an outcome but no return time"
+    if op.returned_at_ns < op.called_at_ns:
         return "it returned before it was called"
-    if one.outcome != OK:
+    if op.outcome != OK:
         return ""
-    if isinstance(one, Commit):
-        if one.commit_ts < 1:
-            return "it was committed, and not told a commit_ts"
-        if one.versions and len(one.versions) != len(one.writes):
-            return "it was not told one version for each write"
-    elif isinstance(one, Get) and [row.key for row in one.rows] != list(one.keys):
-        return "its rows are not those of its keys"
+    if isinstance(op, Commit):
+        if op.commit_ts < 1:
+            return "it was committed, but has no commit_ts"
+        if op.versions and len(op.versions) != len(op.writes):
+            return "it does not have one version for each write"
+    elif isinstance(op, Get) and [row.key for row in op.rows] != list(op.keys):
+        return "its rows do not match its keys"
     return ""

@@ -1,12 +1,12 @@
-"""The second opinion: is there any order at all that explains what clients saw, key by key?
+"""A linearizability checker that does not trust the order claimed by the system.
 
-It believes no commit_ts and takes no order from the system. Wing and Gong's search with Lowe's
-memory: place, one after the other, an operation that no unplaced operation wholly precedes and that
-the key, a register that counts its writes, allows; remember each situation met, so that none is
-tried twice. Versions are not believed either: the register counts, and what clients were told must
-equal its count. Each key is searched alone (linearizability is local); that whole transactions are
-atomic only the linear-time checker (order.py) sees. Left out are stale reads, reads of the past,
-replays.
+It uses the search of Wing and Gong (1993) with the memoization of Lowe (2017): repeatedly linearize
+an operation that no remaining operation precedes in real time and that the model allows, never
+visiting a configuration twice. Each key is modeled as a register that counts its writes, so the
+versions that clients saw are checked too.
+
+Keys are checked independently, because linearizability is local; transaction atomicity is checked
+by order.py. Stale reads, historical reads and replays are ignored.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ NEVER = float("inf")
 
 @dataclass(frozen=True)
 class Limits:
-    """When the search of one key, or of all, gives up: undecided, which is not "ok"."""
+    """Search limits. Exceeding one makes a key undecided, which does not count as a pass."""
 
-    situations_max: int = 2_000_000
-    """Of one key."""
+    configurations_max: int = 2_000_000
+    """Per key."""
     time_s_max: float = 240.0
-    """Of all keys together."""
+    """For all keys together."""
 
 
 LIMITS = Limits()
@@ -54,7 +54,7 @@ LIMITS = Limits()
 class Result:
     violations: tuple[Violation, ...]
     undecided: tuple[str, ...]
-    """Keys the limits did not allow to decide."""
+    """Keys that could not be decided within the limits."""
 
     @property
     def ok(self) -> bool:
@@ -62,36 +62,36 @@ class Result:
 
 
 class Step(NamedTuple):
-    """What one operation does to one key, or saw of it."""
+    """The effect or observation of one operation on one key."""
 
     called_at_ns: int
     returned_at_ns: float
-    """NEVER: it may be placed at any time after the call, or not at all."""
+    """NEVER for an unknown commit, which may take effect at any time after the call, or never."""
     written: tuple[str | None, ...]
-    """The values it leaves, one after the other; empty: it only looks."""
-    demands: tuple[Precondition, ...]
-    """Must hold before it."""
-    refused: bool
-    """It was not allowed to write: a demand must not hold, and it only looks."""
+    """The values written, in order; empty for a read."""
+    conditions: tuple[Precondition, ...]
+    """Must hold before the step."""
+    rejected: bool
+    """The commit was rejected, so a condition must fail and nothing is written."""
     version: int | None
-    """Told of the state after it; None: not told."""
+    """The reported version after the step, if any."""
     reads_value: bool
     value: str | None
-    """What a read was told."""
+    """The value that a read returned."""
     operation: Operation
 
 
 State = tuple[int, str | None]
 """Version and value of a key."""
 
-BLANK: State = (0, None)
+INITIAL: State = (0, None)
 
 
 def after(step: Step, state: State) -> State | None:
-    """The state a step leaves, or None if it cannot happen in this one."""
+    """Return the state after the step, or None if the step is impossible in this state."""
     version, value = state
-    holds = all(_holds(demand, version, value) for demand in step.demands)
-    if holds == step.refused:
+    holds = all(_holds(condition, version, value) for condition in step.conditions)
+    if holds == step.rejected:
         return None
     if step.written:
         version += len(step.written)
@@ -103,126 +103,135 @@ def after(step: Step, state: State) -> State | None:
     return version, value
 
 
-def _holds(demand: Precondition, version: int, value: str | None) -> bool:
-    return version == demand.number if demand.expectation == "version" else value is None
+def _holds(condition: Precondition, version: int, value: str | None) -> bool:
+    return version == condition.number if condition.expectation == "version" else value is None
 
 
 # -- From histories to steps
 
 
 def resolve(history: Iterable[Operation], events: Iterable[Event]) -> list[Operation]:
-    """Leaves out the unknown commits that the log, in the end, does not have.
+    """Drop the unknown commits that are not in the final log, which speeds up the search.
 
-    The log is asked only whether they happened, not when. Fewer guesses, a quicker search.
+    The log is trusted only for whether a commit happened, not when.
     """
     logged = {event.txn_id for event in events}
     return [
-        one
-        for one in history
-        if not isinstance(one, Commit) or one.outcome != UNKNOWN or one.txn_id in logged
+        op
+        for op in history
+        if not isinstance(op, Commit) or op.outcome != UNKNOWN or op.txn_id in logged
     ]
 
 
 def steps_by_key(history: Sequence[Operation]) -> dict[str, list[Step]]:
     """Each key's steps in the order they were called."""
     steps: defaultdict[str, list[Step]] = defaultdict(list)
-    keys = sorted({key for one in history for key in _named(one)})
-    for one in history:
-        if isinstance(one, Commit):
-            found = _steps_of_commit(one)
-        elif isinstance(one, Get | Scan):
-            found = _steps_of_read(one, keys)
+    keys = sorted({key for op in history for key in _keys_of(op)})
+    for op in history:
+        if isinstance(op, Commit):
+            pairs = _steps_of_commit(op)
+        elif isinstance(op, Get | Scan):
+            pairs = _steps_of_read(op, keys)
         else:
             continue
-        for key, step in found:
+        for key, step in pairs:
             steps[key].append(step)
-    for of_key in steps.values():
-        of_key.sort(key=lambda step: step.called_at_ns)
+    for key_steps in steps.values():
+        key_steps.sort(key=lambda step: step.called_at_ns)
     return dict(steps)
 
 
-def _named(one: Operation) -> Iterator[str]:
-    if isinstance(one, Commit):
-        yield from (write.key for write in one.writes)
-    elif isinstance(one, Get):
-        yield from one.keys
-    elif isinstance(one, Scan):
-        yield from (row.key for row in one.rows)
+def _keys_of(op: Operation) -> Iterator[str]:
+    if isinstance(op, Commit):
+        yield from (write.key for write in op.writes)
+    elif isinstance(op, Get):
+        yield from op.keys
+    elif isinstance(op, Scan):
+        yield from (row.key for row in op.rows)
 
 
-def _steps_of_commit(one: Commit) -> Iterator[tuple[str, Step]]:
-    # unchanged_since speaks of a commit_ts, which is not believed here.
-    demands = [wanted for wanted in one.preconditions if wanted.expectation != "unchanged_since"]
-    if one.outcome == FAILED:
-        # Of several preconditions it is not known which one was broken.
-        if one.conflict and len(one.preconditions) == 1 and demands:
-            yield demands[0].key, _step(one, demands=tuple(demands), refused=True)
+def _steps_of_commit(op: Commit) -> Iterator[tuple[str, Step]]:
+    # unchanged_since refers to a commit_ts, which this checker does not trust.
+    conditions = [
+        precondition
+        for precondition in op.preconditions
+        if precondition.expectation != "unchanged_since"
+    ]
+    if op.outcome == FAILED:
+        # With several preconditions, it is unknown which one failed.
+        if op.conflict and len(op.preconditions) == 1 and conditions:
+            yield conditions[0].key, _step(op, conditions=tuple(conditions), rejected=True)
         return
-    for key in {*(write.key for write in one.writes), *(wanted.key for wanted in demands)}:
-        places = [place for place, write in enumerate(one.writes) if write.key == key]
+    for key in {
+        *(write.key for write in op.writes),
+        *(precondition.key for precondition in conditions),
+    }:
+        indexes = [index for index, write in enumerate(op.writes) if write.key == key]
         yield (
             key,
             _step(
-                one,
-                written=tuple(one.writes[place].value for place in places),
-                demands=tuple(wanted for wanted in demands if wanted.key == key),
-                version=one.versions[places[-1]] if places and one.versions else None,
+                op,
+                written=tuple(op.writes[index].value for index in indexes),
+                conditions=tuple(
+                    precondition for precondition in conditions if precondition.key == key
+                ),
+                version=op.versions[indexes[-1]] if indexes and op.versions else None,
             ),
         )
 
 
-def _steps_of_read(one: Get | Scan, keys: list[str]) -> Iterator[tuple[str, Step]]:
-    if one.outcome != OK or one.stale or one.at is not None:
+def _steps_of_read(op: Get | Scan, keys: list[str]) -> Iterator[tuple[str, Step]]:
+    if op.outcome != OK or op.stale or op.at is not None:
         return
-    for row in one.rows:
-        yield row.key, _step(one, version=row.version, reads_value=True, value=row.value)
-    if isinstance(one, Scan):
-        seen = {row.key for row in one.rows}
-        for place in range(bisect_left(keys, one.prefix), len(keys)):
-            if not keys[place].startswith(one.prefix):
+    for row in op.rows:
+        yield row.key, _step(op, version=row.version, reads_value=True, value=row.value)
+    if isinstance(op, Scan):
+        seen = {row.key for row in op.rows}
+        for index in range(bisect_left(keys, op.prefix), len(keys)):
+            if not keys[index].startswith(op.prefix):
                 break
-            if keys[place] not in seen:
-                yield keys[place], _step(one, reads_value=True)
+            if keys[index] not in seen:
+                yield keys[index], _step(op, reads_value=True)
 
 
 def _step(
-    one: Operation,
+    op: Operation,
     *,
     written: tuple[str | None, ...] = (),
-    demands: tuple[Precondition, ...] = (),
-    refused: bool = False,
+    conditions: tuple[Precondition, ...] = (),
+    rejected: bool = False,
     version: int | None = None,
     reads_value: bool = False,
     value: str | None = None,
 ) -> Step:
-    returned_at_ns = NEVER if one.outcome == UNKNOWN else one.returned_at_ns
+    returned_at_ns = NEVER if op.outcome == UNKNOWN else op.returned_at_ns
     if returned_at_ns is None:
-        raise ValueError(f"it ended, but not when: {one}")
+        raise ValueError(f"it has an outcome but no return time: {op}")
     return Step(
-        one.called_at_ns,
+        op.called_at_ns,
         returned_at_ns,
         written,
-        demands,
-        refused,
+        conditions,
+        rejected,
         version,
         reads_value,
         value,
-        one,
+        op,
     )
 
 
 # -- The search
 
 
-class Situation(NamedTuple):
-    """How far a search has come: which steps are placed, and the state they left."""
+class Configuration(NamedTuple):
+    """A node of the search: the linearized steps and the resulting state."""
 
     low: int
-    """Every known step before this one is placed."""
+    """All known steps before this index are linearized."""
     window: int
-    """Bits of the known steps from `low` on that are placed as well; bit 0 never is."""
+    """Bit set of the linearized known steps from `low` on; bit 0 is always clear."""
     guessed: int
-    """Bits of the unknown steps that are placed."""
+    """Bit set of the linearized unknown steps."""
     state: State
 
 
@@ -230,109 +239,112 @@ class Undecided(Exception):
     """The limits were reached."""
 
 
-def search(steps: Sequence[Step], situations_max: int, deadline_s: float) -> Step | None:
-    """None if an order exists; else the step at whose return every order has failed.
+def search(steps: Sequence[Step], configurations_max: int, deadline_s: float) -> Step | None:
+    """Return None if a linearization exists, otherwise the first step that rules out all.
 
-    What had returned before that step did is explained by some order, with it by none: the steps
-    called until then are the smallest bad beginning. Raises Undecided. `steps` as by steps_by_key.
+    The steps called before that step returned form the shortest non-linearizable prefix. `steps`
+    must be sorted by call time. Raises Undecided at the limits.
     """
     known = [step for step in steps if step.returned_at_ns != NEVER]
     unknown = [step for step in steps if step.returned_at_ns == NEVER]
-    start = Situation(0, 0, 0, BLANK)
-    met = {start}
+    start = Configuration(0, 0, 0, INITIAL)
+    visited = {start}
     stack = [start]
     furthest: Step | None = None
     for tried in itertools.count():
         if not stack:
             break
-        if len(met) > situations_max or (tried % 256 == 0 and time.monotonic() > deadline_s):
+        if len(visited) > configurations_max or (
+            tried % 256 == 0 and time.monotonic() > deadline_s
+        ):
             raise Undecided
-        situation = stack.pop()
-        if situation.low == len(known):
+        configuration = stack.pop()
+        if configuration.low == len(known):
             return None
-        first = _first_to_return(known, situation)
+        first = _first_to_return(known, configuration)
         if furthest is None or first.returned_at_ns > furthest.returned_at_ns:
             furthest = first
-        for following in _followers(known, unknown, situation, first.returned_at_ns):
-            if following not in met:
-                met.add(following)
-                stack.append(following)
+        for successor in _successors(known, unknown, configuration, first.returned_at_ns):
+            if successor not in visited:
+                visited.add(successor)
+                stack.append(successor)
     return furthest
 
 
-def _first_to_return(known: Sequence[Step], situation: Situation) -> Step:
-    """Of the steps not placed, the one that returned first."""
-    low, window = situation.low, situation.window
+def _first_to_return(known: Sequence[Step], configuration: Configuration) -> Step:
+    """Return the remaining step that returned first."""
+    low, window = configuration.low, configuration.window
     first = known[low]
-    for place in range(low + 1, len(known)):
-        step = known[place]
+    for index in range(low + 1, len(known)):
+        step = known[index]
         if step.called_at_ns > first.returned_at_ns:
             break
-        if not window >> (place - low) & 1 and step.returned_at_ns < first.returned_at_ns:
+        if not window >> (index - low) & 1 and step.returned_at_ns < first.returned_at_ns:
             first = step
     return first
 
 
-def _followers(
-    known: Sequence[Step], unknown: Sequence[Step], situation: Situation, bound_ns: float
-) -> list[Situation]:
-    """The situations after one more step, the most promising last."""
-    low, window, guessed, state = situation
-    found: list[Situation] = []
-    for place, step in enumerate(unknown):
+def _successors(
+    known: Sequence[Step], unknown: Sequence[Step], configuration: Configuration, bound_ns: float
+) -> list[Configuration]:
+    """Return the configurations after one more step, the most promising last."""
+    low, window, guessed, state = configuration
+    successors: list[Configuration] = []
+    for index, step in enumerate(unknown):
         if step.called_at_ns > bound_ns:
             break
-        if not guessed >> place & 1 and (left := after(step, state)) is not None:
-            found.append(Situation(low, window, guessed | 1 << place, left))
-    for place in range(low, len(known)):
-        step = known[place]
+        if not guessed >> index & 1 and (next_state := after(step, state)) is not None:
+            successors.append(Configuration(low, window, guessed | 1 << index, next_state))
+    for index in range(low, len(known)):
+        step = known[index]
         if step.called_at_ns > bound_ns:
             break
-        if not window >> (place - low) & 1 and (left := after(step, state)) is not None:
-            following = _placed(situation, place, left)
+        if not window >> (index - low) & 1 and (next_state := after(step, state)) is not None:
+            successor = _linearize(configuration, index, next_state)
             if not step.written:
-                # What only looks, and may look now, loses nothing by looking now.
-                return [following]
-            found.append(following)
-    return found
+                # A read that is valid now can be linearized now without losing any solution.
+                return [successor]
+            successors.append(successor)
+    return successors
 
 
-def _placed(situation: Situation, place: int, state: State) -> Situation:
-    low = situation.low
-    window = situation.window | 1 << (place - low)
+def _linearize(configuration: Configuration, index: int, state: State) -> Configuration:
+    low = configuration.low
+    window = configuration.window | 1 << (index - low)
     while window & 1:
         window >>= 1
         low += 1
-    return Situation(low, window, situation.guessed, state)
+    return Configuration(low, window, configuration.guessed, state)
 
 
 def check(
     history: Sequence[Operation],
     limits: Limits = LIMITS,
 ) -> Result:
-    """Searches every key for an order."""
+    """Check each key for linearizability."""
     deadline_s = time.monotonic() + limits.time_s_max
     violations: list[Violation] = []
     undecided: list[str] = []
     for key, steps in steps_by_key(history).items():
         try:
-            failed = search(steps, limits.situations_max, deadline_s)
+            failed = search(steps, limits.configurations_max, deadline_s)
         except Undecided:
             undecided.append(key)
             continue
         if failed is not None:
-            violations.append(Violation("linearizability", _told(key, steps, failed)))
+            violations.append(Violation("linearizability", _describe(key, steps, failed)))
     return Result(tuple(violations), tuple(undecided))
 
 
-def _told(key: str, steps: Sequence[Step], failed: Step) -> str:
-    """The step that cannot be placed, and what was under way or just done beside it."""
-    beside = [
+def _describe(key: str, steps: Sequence[Step], failed: Step) -> str:
+    """Describe the step that cannot be linearized and the steps concurrent with it."""
+    concurrent = [
         step
         for step in steps
         if step is not failed
         and step.called_at_ns <= failed.returned_at_ns
         and step.returned_at_ns >= failed.called_at_ns
     ]
-    told = [msgspec.json.encode(step.operation).decode() for step in (failed, *beside[:10])]
-    return f"key {key!r}: no order explains {told[0]}, beside {'; '.join(told[1:]) or 'nothing'}"
+    encoded = [msgspec.json.encode(step.operation).decode() for step in (failed, *concurrent[:10])]
+    others = "; ".join(encoded[1:]) or "nothing"
+    return f"key {key!r}: no linearization explains {encoded[0]}, concurrent with {others}"

@@ -1,6 +1,6 @@
-"""The dumbest store there is, a dictionary of rows, to which events are applied in order.
+"""A reference model of the store: a dictionary to which events are applied in order.
 
-It believes the versions that the log tells; whether they are dense is a rule of its own (order.py).
+It trusts the versions in the log; order.py checks separately that they have no gaps.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from tests.checkers.history import Event, Precondition, Row
 
 
 class Oracle:
-    """The state after some events; empty at first."""
+    """The state after the events applied so far."""
 
     def __init__(self) -> None:
         self._rows: dict[str, Row] = {}
@@ -35,20 +35,20 @@ class Oracle:
         if len(self._sorted_keys) != len(self._rows):
             # The order of code points is the order of their UTF-8 bytes.
             self._sorted_keys = sorted(self._rows)
-        found = []
+        rows = []
         for key in islice(self._sorted_keys, bisect_left(self._sorted_keys, prefix), None):
             if not key.startswith(prefix):
                 break
             if self._rows[key].value is not None:
-                found.append(self._rows[key])
-        return tuple(found)
+                rows.append(self._rows[key])
+        return tuple(rows)
 
     def holds(self, precondition: Precondition) -> bool:
         return holds(precondition, self.get(precondition.key))
 
 
 def holds(precondition: Precondition, row: Row) -> bool:
-    """Whether a commit that demands this may be applied where `row` is the key's state."""
+    """Return whether the precondition holds for a key whose state is `row`."""
     if precondition.expectation == "version":
         return row.version == precondition.number
     if precondition.expectation == "absent":

@@ -1,10 +1,10 @@
-"""The linear-time checker: the order which the system claims must explain all that clients saw.
+"""A linear-time checker that verifies the total order claimed by the system.
 
-Every commit is told its commit_ts and every read the commit_ts it was served at, so the history
-comes with a total order. That order is held against real time, against the order of each client
-and against the log; then the log is replayed on a dictionary, and every answer must be that of the
-dictionary. Together this is strict serializability of whole transactions. Each rule stands alone:
-it sees what the others may miss, and test_order.py shows for each what only this rule rejects.
+Each commit reports its commit_ts and each read its served_at, so the history comes with a total
+order. The checker compares that order with real time, with each client's program order and with the
+log. It then replays the log on a reference model and compares every response. Together these rules
+establish strict serializability. test_order.py shows that each rule catches something that no other
+does.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from tests.checkers.history import (
 from tests.checkers.oracle import Oracle, holds
 from tests.checkers.violation import Violation
 
-Placed = tuple[int, float, int, float, Operation]
-"""Called, returned, place in the order, highest place that may have come before, operation."""
+Positioned = tuple[int, float, int, float, Operation]
+"""Call time, return time, position, highest position that may precede it, and the operation."""
 Rule = Callable[["Run"], Iterator[str]]
 
 NEVER = float("inf")
-"""When an unknown commit that is in the log returned."""
+"""The return time of an unknown commit that is in the log."""
 
 VIOLATIONS_MAX = 10
-"""Told of each rule; a broken run breaks a rule thousands of times."""
+"""Per rule; a broken run can violate a rule thousands of times."""
 
 
 class Run:
-    """A history and the log that came of it, with what several rules need to know."""
+    """A history and its log, with indexes that several rules share."""
 
     def __init__(self, history: Sequence[Operation], events: Sequence[Event]) -> None:
         self.events = events
@@ -52,92 +52,92 @@ class Run:
         self.commits: dict[str, Commit] = {}
         self.states: list[Get | Scan] = []
         self.replays: list[Replay] = []
-        self.placed: list[Placed] = []
-        for one in history:
-            if isinstance(one, Commit):
-                self.commits[one.txn_id] = one
-                if one.outcome != FAILED:
-                    self._place_commit(one)
-            elif one.outcome == OK:
-                if isinstance(one, Replay):
-                    self.replays.append(one)
+        self.positioned: list[Positioned] = []
+        for op in history:
+            if isinstance(op, Commit):
+                self.commits[op.txn_id] = op
+                if op.outcome != FAILED:
+                    self._position_commit(op)
+            elif op.outcome == OK:
+                if isinstance(op, Replay):
+                    self.replays.append(op)
                 else:
-                    self.states.append(one)
-                place = one.served_at
-                ceiling = NEVER if one.stale else place
-                returned_at_ns = one.returned_at_ns or 0
-                self.placed.append((one.called_at_ns, returned_at_ns, place, ceiling, one))
+                    self.states.append(op)
+                position = op.served_at
+                ceiling = NEVER if op.stale else position
+                returned_at_ns = op.returned_at_ns or 0
+                self.positioned.append((op.called_at_ns, returned_at_ns, position, ceiling, op))
 
-    def _place_commit(self, one: Commit) -> None:
-        if one.outcome == OK:
-            place = one.commit_ts
-            returned_at_ns = one.returned_at_ns or 0
-            self.placed.append((one.called_at_ns, returned_at_ns, place, place - 1, one))
-        elif one.txn_id in self.logged:
-            place = self.logged[one.txn_id]
-            self.placed.append((one.called_at_ns, NEVER, place, place - 1, one))
+    def _position_commit(self, op: Commit) -> None:
+        if op.outcome == OK:
+            position = op.commit_ts
+            returned_at_ns = op.returned_at_ns or 0
+            self.positioned.append((op.called_at_ns, returned_at_ns, position, position - 1, op))
+        elif op.txn_id in self.logged:
+            position = self.logged[op.txn_id]
+            self.positioned.append((op.called_at_ns, NEVER, position, position - 1, op))
 
     @cached_property
     def logged(self) -> dict[str, int]:
-        """txn_id to the commit_ts the log has it at, the first one."""
+        """The commit_ts of each txn_id's first occurrence in the log."""
         return {event.txn_id: event.commit_ts for event in reversed(self.events)}
 
     @cached_property
-    def called(self) -> list[Placed]:
-        """Those placed, in the order they were called."""
-        return sorted(self.placed, key=itemgetter(0))
+    def called(self) -> list[Positioned]:
+        """The positioned operations by call time."""
+        return sorted(self.positioned, key=itemgetter(0))
 
     @cached_property
-    def returned(self) -> list[Placed]:
-        """Those placed, in the order they returned; last those that never did."""
-        return sorted(self.placed, key=itemgetter(1))
+    def returned(self) -> list[Positioned]:
+        """The positioned operations by return time; those that never returned come last."""
+        return sorted(self.positioned, key=itemgetter(1))
 
 
-def show(one: object) -> str:
+def show(op: object) -> str:
     """An operation or event, short enough for a report."""
-    told = str(one)
-    return told if len(told) <= 400 else f"{told[:400]}..."
+    text = str(op)
+    return text if len(text) <= 400 else f"{text[:400]}..."
 
 
 # -- Order
 
 
 def real_time(run: Run) -> Iterator[str]:
-    """Nothing is placed before what had returned when it was called; a commit is placed after it.
+    """No operation is ordered before one that had returned when it was called.
 
-    Two moments the clock cannot tell apart are no order.
+    A commit must be strictly after it. Equal clock readings imply no order.
     """
     returned = run.returned
     done = 0
     floor = 0
     highest: Operation | None = None
-    for called_at_ns, _, place, ceiling, one in run.called:
+    for called_at_ns, _, position, ceiling, op in run.called:
         while done < len(returned) and returned[done][1] < called_at_ns:
             if returned[done][2] > floor:
                 _, _, floor, _, highest = returned[done]
             done += 1
         if floor > ceiling:
-            yield f"at {place}, but {floor} had returned: {show(one)} after {show(highest)}"
+            yield f"at {position}, but {floor} had returned: {show(op)} after {show(highest)}"
 
 
 def sessions(run: Run) -> Iterator[str]:
-    """No client sees its own past come back, however fine the clock."""
+    """No client observes an earlier state than it did before, regardless of clock resolution."""
     reached: dict[str, int] = {}
-    for _, returned_at_ns, place, ceiling, one in run.placed:
+    for _, returned_at_ns, position, ceiling, op in run.positioned:
         if returned_at_ns == NEVER:
             continue
-        before = reached.get(one.client, 0)
+        before = reached.get(op.client, 0)
         if before > ceiling:
-            yield f"at {place}, but {one.client} had seen {before}: {show(one)}"
-        if place > before:
-            reached[one.client] = place
+            yield f"at {position}, but {op.client} had seen {before}: {show(op)}"
+        if position > before:
+            reached[op.client] = position
 
 
 # -- The log
 
 
 def log_is_dense(run: Run) -> Iterator[str]:
-    """commit_ts counts from 1, without gap or repeat."""
+    """commit_ts counts from 1 without gaps or duplicates."""
     before = 0
     for event in run.events:
         if event.commit_ts != before + 1:
@@ -146,7 +146,7 @@ def log_is_dense(run: Run) -> Iterator[str]:
 
 
 def time_never_decreases(run: Run) -> Iterator[str]:
-    """committed_at does not go back along commit_ts."""
+    """committed_at never decreases as commit_ts increases."""
     before = 0
     for event in run.events:
         if event.committed_at_us < before:
@@ -155,7 +155,7 @@ def time_never_decreases(run: Run) -> Iterator[str]:
 
 
 def versions_are_dense(run: Run) -> Iterator[str]:
-    """Each write of a key makes the next version, from 1."""
+    """Each write of a key creates the next version, starting at 1."""
     versions: dict[str, int] = {}
     for event in run.events:
         for write in event.writes:
@@ -166,92 +166,92 @@ def versions_are_dense(run: Run) -> Iterator[str]:
 
 
 def log_accounts_for_commits(run: Run) -> Iterator[str]:
-    """Acknowledged: once, as told. Unknown: at most once. Failed, or never sent: never."""
+    """Acknowledged commits are logged once, unknown ones at most once, and no others."""
     missing = dict(run.commits)
     for event in run.events:
-        one = missing.pop(event.txn_id, None)
-        if one is not None:
-            if wrong := _differs(one, event):
-                yield f"{wrong}: {show(one)} and {show(event)}"
+        op = missing.pop(event.txn_id, None)
+        if op is not None:
+            if difference := _differs(op, event):
+                yield f"{difference}: {show(op)} and {show(event)}"
         elif event.txn_id in run.commits:
             yield f"applied again: {show(event)} of {show(run.commits[event.txn_id])}"
         else:
-            yield f"in the log, and nobody sent it: {show(event)}"
-    for one in missing.values():
-        if one.outcome == OK:
-            yield f"acknowledged and not in the log: {show(one)}"
+            yield f"in the log, but never sent: {show(event)}"
+    for op in missing.values():
+        if op.outcome == OK:
+            yield f"acknowledged and not in the log: {show(op)}"
 
 
-def _differs(one: Commit, event: Event) -> str:
-    if one.outcome == FAILED:
-        return "failed for certain, and in the log"
+def _differs(op: Commit, event: Event) -> str:
+    if op.outcome == FAILED:
+        return "definitely failed, but in the log"
     writes = event.writes
-    if len(one.writes) != len(writes):
-        return "not all of it is in the log, or more"
-    for sent, written in zip(one.writes, writes, strict=True):
+    if len(op.writes) != len(writes):
+        return "the log has a different number of writes"
+    for sent, written in zip(op.writes, writes, strict=True):
         if sent.key != written.key or sent.value != written.value:
-            return "other writes in the log than were sent"
-    if one.outcome == OK:
-        if one.commit_ts != event.commit_ts:
-            return "told another commit_ts than the log"
-        if one.versions and list(one.versions) != [write.version for write in writes]:
-            return "told other versions than the log"
+            return "the log has different writes than were sent"
+    if op.outcome == OK:
+        if op.commit_ts != event.commit_ts:
+            return "the reported commit_ts differs from the log"
+        if op.versions and list(op.versions) != [write.version for write in writes]:
+            return "the reported versions differ from the log"
     return ""
 
 
-# -- What clients were told
+# -- Responses
 
 
 def reads_within_the_log(run: Run) -> Iterator[str]:
-    """No answer speaks for a commit_ts that does not exist, or was asked for one yet to come."""
-    for one in chain(run.states, run.replays):
-        if one.served_at > run.last_ts:
-            yield f"the log ends at {run.last_ts}: {show(one)}"
-    for one in run.states:
-        if one.at is not None and one.at > one.served_at:
-            yield f"a point in the future was served: {show(one)}"
+    """No read is served beyond the end of the log or at a future point."""
+    for op in chain(run.states, run.replays):
+        if op.served_at > run.last_ts:
+            yield f"the log ends at {run.last_ts}: {show(op)}"
+    for op in run.states:
+        if op.at is not None and op.at > op.served_at:
+            yield f"a point in the future was served: {show(op)}"
 
 
 def reads_are_the_state(run: Run) -> Iterator[str]:
-    """Each get and scan, now or at a point, is what the replayed log holds there."""
-    asked = [(one.served_at if one.at is None else one.at, one) for one in run.states]
-    asked.sort(key=itemgetter(0))
+    """Each get and scan returns the model's state at its point."""
+    reads = [(op.served_at if op.at is None else op.at, op) for op in run.states]
+    reads.sort(key=itemgetter(0))
     oracle = Oracle()
     done = 0
     events = run.events
-    for point, one in asked:
+    for point, op in reads:
         while done < len(events) and events[done].commit_ts <= point:
             oracle.apply(events[done])
             done += 1
-        truth = oracle.scan(one.prefix) if isinstance(one, Scan) else oracle.get_many(one.keys)
-        if one.rows != truth and not _told(one.rows, truth):
-            yield f"at {point} it is {show(truth)}: {show(one)}"
+        expected = oracle.scan(op.prefix) if isinstance(op, Scan) else oracle.get_many(op.keys)
+        if op.rows != expected and not _rows_match(op.rows, expected):
+            yield f"at {point} expected {show(expected)}: {show(op)}"
 
 
-def _told(rows: Sequence[Row], truth: Sequence[Row]) -> bool:
-    """Whether the rows are the truth, but for each row's commit_ts, which need not be told."""
-    return len(rows) == len(truth) and all(
-        told == true
-        or (told.commit_ts is None and told == msgspec.structs.replace(true, commit_ts=None))
-        for told, true in zip(rows, truth, strict=True)
+def _rows_match(rows: Sequence[Row], expected: Sequence[Row]) -> bool:
+    """Compare rows, ignoring the commit_ts of those that did not record one."""
+    return len(rows) == len(expected) and all(
+        row == expected_row
+        or (row.commit_ts is None and row == msgspec.structs.replace(expected_row, commit_ts=None))
+        for row, expected_row in zip(rows, expected, strict=True)
     )
 
 
 def replays_are_the_log(run: Run) -> Iterator[str]:
-    """Each replay tells all events of its range and scope, in order, and nothing else."""
+    """Each replay returns exactly the events of its range and scope, in order."""
     numbers = [event.commit_ts for event in run.events]
-    for one in run.replays:
-        first = bisect_right(numbers, one.after)
-        whole = run.events[first : bisect_right(numbers, one.served_at)]
-        wanted = whole if not one.prefix else _in_scope(whole, one.prefix)
-        if one.events == tuple(wanted):
+    for op in run.replays:
+        first = bisect_right(numbers, op.after)
+        in_range = run.events[first : bisect_right(numbers, op.served_at)]
+        expected = in_range if not op.prefix else _in_scope(in_range, op.prefix)
+        if op.events == tuple(expected):
             continue
-        if len(wanted) != len(one.events):
-            yield f"{len(wanted)} events, told {len(one.events)}: {show(one)}"
+        if len(expected) != len(op.events):
+            yield f"expected {len(expected)} events, got {len(op.events)}: {show(op)}"
             continue
-        for event, told in zip(wanted, one.events, strict=True):
-            if not _same(event, told):
-                yield f"{show(told)} instead of {show(event)}: {show(one)}"
+        for event, actual in zip(expected, op.events, strict=True):
+            if not _same(event, actual):
+                yield f"{show(actual)} instead of {show(event)}: {show(op)}"
                 break
 
 
@@ -264,12 +264,13 @@ def _in_scope(events: Sequence[Event], prefix: str) -> list[Event]:
     return narrowed
 
 
-def _same(event: Event, told: Event) -> bool:
-    """Equal, but for what was not recorded."""
+def _same(event: Event, actual: Event) -> bool:
+    """Compare events, ignoring fields that were not recorded."""
     return (
-        (event.commit_ts, event.txn_id, event.writes) == (told.commit_ts, told.txn_id, told.writes)
-        and told.committed_at_us in (0, event.committed_at_us)
-        and told.chain in ("", event.chain)
+        (event.commit_ts, event.txn_id, event.writes)
+        == (actual.commit_ts, actual.txn_id, actual.writes)
+        and actual.committed_at_us in (0, event.committed_at_us)
+        and actual.chain in ("", event.chain)
     )
 
 
@@ -277,48 +278,52 @@ def _same(event: Event, told: Event) -> bool:
 
 
 def preconditions_held(run: Run) -> Iterator[str]:
-    """What was committed was allowed to be, at its place in the order."""
-    if not any(one.preconditions for one in run.commits.values()):
+    """The preconditions of each commit held at its position in the order."""
+    if not any(op.preconditions for op in run.commits.values()):
         return
     oracle = Oracle()
     for event in run.events:
-        one = run.commits.get(event.txn_id)
-        if one is not None:
-            for precondition in one.preconditions:
+        op = run.commits.get(event.txn_id)
+        if op is not None:
+            for precondition in op.preconditions:
                 if not oracle.holds(precondition):
-                    found = oracle.get(precondition.key)
-                    yield f"committed at {event.commit_ts} over {show(found)}: {show(one)}"
+                    row = oracle.get(precondition.key)
+                    yield f"committed at {event.commit_ts} over {show(row)}: {show(op)}"
                     break
         oracle.apply(event)
 
 
-def refusals_had_a_reason(run: Run) -> Iterator[str]:
-    """A commit refused for a conflict met one at some place where real time allows it to be."""
-    refused = [one for one in run.commits.values() if one.outcome == FAILED and one.conflict]
-    if not refused:
+def conflicts_are_justified(run: Run) -> Iterator[str]:
+    """Each conflict is justified at some position that real time allows."""
+    rejected = [op for op in run.commits.values() if op.outcome == FAILED and op.conflict]
+    if not rejected:
         return
-    pasts = _Pasts(run.events, {wanted.key for one in refused for wanted in one.preconditions})
+    histories = _KeyHistories(
+        run.events, {precondition.key for op in rejected for precondition in op.preconditions}
+    )
     span = _Span(run)
-    for one in refused:
-        first, last = span.of(one)
-        if not any(pasts.broken(wanted, first, last) for wanted in one.preconditions):
-            yield f"nothing was in its way from {first} to {last}: {show(one)}"
+    for op in rejected:
+        first, last = span.of(op)
+        if not any(
+            histories.broken(precondition, first, last) for precondition in op.preconditions
+        ):
+            yield f"no conflict existed from {first} to {last}: {show(op)}"
 
 
 class _Span:
-    """Between which places of the order an operation without a place must have been."""
+    """The range of positions that real time allows for an operation without a position."""
 
     def __init__(self, run: Run) -> None:
         self._last_ts = run.last_ts
-        self._returned_at = [one[1] for one in run.returned]
-        self._reached = list(accumulate((one[2] for one in run.returned), max))
-        called = [one for one in reversed(run.called) if isinstance(one[-1], Commit)]
-        self._called_at = [-one[0] for one in called]
-        self._next = list(accumulate((one[2] for one in called), min))
+        self._returned_at = [op[1] for op in run.returned]
+        self._reached = list(accumulate((op[2] for op in run.returned), max))
+        called = [op for op in reversed(run.called) if isinstance(op[-1], Commit)]
+        self._called_at = [-op[0] for op in called]
+        self._next = list(accumulate((op[2] for op in called), min))
 
-    def of(self, one: Operation) -> tuple[int, int]:
-        before = bisect_left(self._returned_at, one.called_at_ns)
-        after = bisect_left(self._called_at, -(one.returned_at_ns or 0))
+    def of(self, op: Operation) -> tuple[int, int]:
+        before = bisect_left(self._returned_at, op.called_at_ns)
+        after = bisect_left(self._called_at, -(op.returned_at_ns or 0))
         first = self._reached[before - 1] if before else 0
         last = self._next[after - 1] - 1 if after else self._last_ts
         return first, last
@@ -327,8 +332,8 @@ class _Span:
 NEVER_WRITTEN = Row("", 0, None, 0)
 
 
-class _Pasts:
-    """What some keys held, one row for each commit that wrote them."""
+class _KeyHistories:
+    """The rows of some keys, one for each commit that wrote them."""
 
     def __init__(self, events: Sequence[Event], keys: set[str]) -> None:
         self._rows = {key: [NEVER_WRITTEN] for key in keys}
@@ -340,16 +345,16 @@ class _Pasts:
                         rows.pop()
                     rows.append(Row(write.key, write.version, write.value, event.commit_ts))
 
-    def broken(self, wanted: Precondition, first: int, last: int) -> bool:
+    def broken(self, precondition: Precondition, first: int, last: int) -> bool:
         """Whether the precondition fails after any of the commits `first` to `last`."""
-        rows = self._rows[wanted.key]
+        rows = self._rows[precondition.key]
         number = attrgetter("commit_ts")
         low = bisect_right(rows, first, key=number) - 1
         high = bisect_right(rows, last, key=number)
-        return any(not holds(wanted, row) for row in islice(rows, low, high))
+        return any(not holds(precondition, row) for row in islice(rows, low, high))
 
 
-# -- All of it
+# -- Entry points
 
 RULES: tuple[Rule, ...] = (
     real_time,
@@ -362,7 +367,7 @@ RULES: tuple[Rule, ...] = (
     reads_are_the_state,
     replays_are_the_log,
     preconditions_held,
-    refusals_had_a_reason,
+    conflicts_are_justified,
 )
 
 
@@ -371,22 +376,22 @@ def check(
     events: Sequence[Event],
     rules: Sequence[Rule] = RULES,
 ) -> list[Violation]:
-    """What breaks the rules, at most VIOLATIONS_MAX of each; `events` is the whole log."""
+    """Return at most VIOLATIONS_MAX violations per rule; `events` is the complete log."""
     run = Run(history, events)
     return [
-        Violation(rule.__name__, told)
+        Violation(rule.__name__, details)
         for rule in rules
-        for told in islice(rule(run), VIOLATIONS_MAX)
+        for details in islice(rule(run), VIOLATIONS_MAX)
     ]
 
 
 def replicas_agree(logs: Mapping[str, Sequence[Event]]) -> Iterator[Violation]:
-    """Every node tells the same event at each commit_ts it has come to."""
-    told_by: dict[int, tuple[str, Event]] = {}
+    """Check that all nodes have the same event at each commit_ts that they have reached."""
+    first_seen: dict[int, tuple[str, Event]] = {}
     for name, events in logs.items():
         for event in events:
-            other, first = told_by.setdefault(event.commit_ts, (name, event))
+            other, first = first_seen.setdefault(event.commit_ts, (name, event))
             if first != event:
-                told = f"{other} has {show(first)}, {name} has {show(event)}"
-                yield Violation("replicas_agree", told)
+                details = f"{other} has {show(first)}, {name} has {show(event)}"
+                yield Violation("replicas_agree", details)
                 break

@@ -11,32 +11,32 @@ from tests.checkers.history import Commit, MalformedHistory
 
 
 @pytest.fixture
-def made():
+def run():
     return traffic.make(random.Random(7), traffic.Traffic(operations=200))
 
 
-def test_a_good_run_is_reported_with_its_figures(made):
-    report = check_all(*made)
+def test_valid_run_is_reported_with_its_counts(run):
+    report = check_all(*run)
     assert report.ok
-    assert report.operations == len(made.history)
-    assert report.counts["events"] == len(made.events)
-    committed = [one for one in made.history if isinstance(one, Commit) and one.outcome == "ok"]
+    assert report.operations == len(run.history)
+    assert report.counts["events"] == len(run.events)
+    committed = [op for op in run.history if isinstance(op, Commit) and op.outcome == "ok"]
     assert report.counts["commit ok"] == len(committed)
     assert str(report).startswith(f"ok: {report.operations} operations (")
 
 
-def test_a_run_of_nothing_is_reported_as_nothing():
+def test_empty_run_has_no_operations():
     assert check_all([], []).operations == 0
 
 
-def test_both_checkers_have_their_say(made):
-    history = list(made.history)
-    place = next(place for place, one in enumerate(history) if type(one).__name__ == "Get")
-    row = replace(history[place].rows[0], value="nowhere")
-    history[place] = replace(
-        history[place], rows=(row, *history[place].rows[1:]), stale=False, at=None
+def test_both_checkers_report_violations(run):
+    history = list(run.history)
+    index = next(index for index, op in enumerate(history) if type(op).__name__ == "Get")
+    row = replace(history[index].rows[0], value="nowhere")
+    history[index] = replace(
+        history[index], rows=(row, *history[index].rows[1:]), stale=False, at=None
     )
-    report = check_all(history, made.events)
+    report = check_all(history, run.events)
     assert not report.ok
     rules = {violation.rule for violation in report.violations}
     assert {"reads_are_the_state", "linearizability"} <= rules
@@ -44,21 +44,21 @@ def test_both_checkers_have_their_say(made):
     assert "nowhere" in str(report)
 
 
-def test_what_could_not_be_decided_is_not_ok(made):
-    report = check_all(*made, linearizability.Limits(situations_max=3))
+def test_undecided_keys_are_not_ok(run):
+    report = check_all(*run, linearizability.Limits(configurations_max=3))
     assert not report.ok
     assert report.violations == ()
     assert all(f"undecided: key '{key}'" in str(report) for key in report.undecided)
 
 
-def test_a_wrong_recording_is_no_verdict(made):
+def test_malformed_history_is_an_error(run):
     with pytest.raises(MalformedHistory):
-        check_all([*made.history, *made.history], made.events)
+        check_all([*run.history, *run.history], run.events)
 
 
-def test_nodes_that_tell_different_pasts_are_told_apart(made):
-    events = made.events
+def test_diverged_replicas_are_reported(run):
+    events = run.events
     assert check_replicas({"n1": events, "n2": events[:50]}) == []
     other = [*events[:40], replace(events[40], chain="other"), *events[41:]]
-    found = check_replicas({"n1": events, "n2": other})
-    assert [violation.rule for violation in found] == ["replicas_agree"]
+    violations = check_replicas({"n1": events, "n2": other})
+    assert [violation.rule for violation in violations] == ["replicas_agree"]

@@ -1,4 +1,4 @@
-"""Both checkers against histories known to be good, and against every kind known to be bad."""
+"""Both checkers accept valid histories and reject every kind of forged one."""
 
 from __future__ import annotations
 
@@ -13,20 +13,22 @@ from tests.checkers.history import validate
 
 GOOD = 300
 BAD = 300
-VISIBLE_TO_BOTH = sorted(name for name, one in FORGERIES.items() if LINEARIZABILITY in one.seen_by)
+VISIBLE_TO_BOTH = sorted(
+    name for name, forgery in FORGERIES.items() if LINEARIZABILITY in forgery.seen_by
+)
 
 
 def forged(name, count):
-    """So many bad histories of one kind, from the first seeds that offer a victim."""
-    found = []
+    """Return `count` forged histories of one kind, from the first seeds that have a victim."""
+    runs = []
     for seed in range(count * 20):
         rng = random.Random(f"{name} {seed}")
         bad = FORGERIES[name].forge(rng, traffic.make(rng, traffic.mixed(rng)))
         if bad is not None:
-            found.append((seed, bad))
-            if len(found) == count:
-                return found
-    raise AssertionError(f"{len(found)} of {count} runs offered {name} a victim")
+            runs.append((seed, bad))
+            if len(runs) == count:
+                return runs
+    raise AssertionError(f"{len(runs)} of {count} runs offered {name} a victim")
 
 
 def test_good_histories_are_accepted_by_both():
@@ -36,7 +38,7 @@ def test_good_histories_are_accepted_by_both():
         assert report.ok, f"seed {seed}: {report}"
 
 
-def test_good_histories_are_linearizable_without_asking_the_log():
+def test_good_histories_are_linearizable_without_consulting_the_log():
     for seed in range(GOOD):
         rng = random.Random(seed)
         history, _ = traffic.make(rng, traffic.mixed(rng))
@@ -53,7 +55,7 @@ def test_the_order_checker_rejects_every_kind(name):
 
 
 @pytest.mark.parametrize("name", VISIBLE_TO_BOTH)
-def test_the_linearizability_checker_rejects_what_any_client_could_notice(name):
+def test_linearizability_checker_rejects_client_visible_anomalies(name):
     for seed, (history, events) in forged(name, -(-BAD // len(VISIBLE_TO_BOTH))):
         resolved = linearizability.resolve(history, events)
         result = linearizability.check(resolved)
@@ -61,8 +63,8 @@ def test_the_linearizability_checker_rejects_what_any_client_could_notice(name):
         assert not result.undecided
 
 
-def test_what_the_order_checker_accepts_some_order_explains():
-    """Random damage, seen or not: the checker that sees more never accepts more."""
+def test_histories_accepted_by_the_order_checker_are_linearizable():
+    """The stricter checker never accepts a randomly altered run that the other rejects."""
     accepted = 0
     for seed in range(400):
         rng = random.Random(seed)
@@ -70,17 +72,17 @@ def test_what_the_order_checker_accepts_some_order_explains():
         for _ in range(rng.choice((1, 2))):
             forge = rng.choice(list(FORGERIES.values())).forge
             run = (forge(rng, run) if run.events[1:] else None) or run
-            run = damaged(rng, run)
+            run = widened(rng, run)
         if not order.check(*run):
             accepted += 1
             assert linearizability.check(linearizability.resolve(*run)).ok, f"seed {seed}"
     assert accepted >= 20
 
 
-def damaged(rng, run):
-    """Widens what may be excused: some calls began earlier, or ended later, than recorded."""
-    for one in run.history:
-        if rng.random() < 0.3 and one.returned_at_ns is not None:
-            one.returned_at_ns += rng.randint(0, 5_000)
-            one.called_at_ns = max(0, one.called_at_ns - rng.randint(0, 5_000))
+def widened(rng, run):
+    """Randomly widen call intervals, which can make an invalid history valid."""
+    for op in run.history:
+        if rng.random() < 0.3 and op.returned_at_ns is not None:
+            op.returned_at_ns += rng.randint(0, 5_000)
+            op.called_at_ns = max(0, op.called_at_ns - rng.randint(0, 5_000))
     return run

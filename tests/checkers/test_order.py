@@ -22,7 +22,7 @@ from tests.checkers.history import (
     Written,
 )
 
-# Which kind of bad history shows best that a rule is needed.
+# For each rule, a forgery that only this rule detects.
 ONLY = {
     order.real_time: "reordered",
     order.sessions: "session_goes_back",
@@ -34,25 +34,25 @@ ONLY = {
     order.reads_are_the_state: "time_travel",
     order.replays_are_the_log: "replay_gap",
     order.preconditions_held: "precondition_ignored",
-    order.refusals_had_a_reason: "refused_for_nothing",
+    order.conflicts_are_justified: "spurious_conflict",
 }
 
 
 @pytest.mark.parametrize("rule", order.RULES, ids=lambda rule: rule.__name__)
-def test_each_rule_sees_what_no_other_does(rule):
+def test_each_rule_detects_something_that_no_other_does(rule):
     others = [other for other in order.RULES if other is not rule]
     for seed in range(200):
         rng = random.Random(seed)
-        made = traffic.make(rng, traffic.Traffic(preconditions=0.0))
-        bad = FORGERIES[ONLY[rule]].forge(rng, made)
+        run = traffic.make(rng, traffic.Traffic(preconditions=0.0))
+        bad = FORGERIES[ONLY[rule]].forge(rng, run)
         if bad is not None and not order.check(*bad, others):
-            found = order.check(*bad)
-            assert {violation.rule for violation in found} == {rule.__name__}
+            violations = order.check(*bad)
+            assert {violation.rule for violation in violations} == {rule.__name__}
             return
     raise AssertionError(f"without {rule.__name__} every {ONLY[rule]} is still seen")
 
 
-# -- By hand
+# -- Handwritten histories
 
 EVENTS = [
     Event(1, "t1", (Written("a/x", 1, "1"), Written("a/y", 1, "1")), 100, "c1"),
@@ -87,10 +87,10 @@ COMMITS = [
 ]
 
 
-def broken(*more, history=COMMITS, events=EVENTS):
-    """The rules that the history, with more operations, breaks."""
-    found = order.check([*history, *more], events)
-    return sorted({violation.rule for violation in found})
+def violated_rules(*more, history=COMMITS, events=EVENTS):
+    """Return the rules that the history violates once `more` is appended."""
+    violations = order.check([*history, *more], events)
+    return sorted({violation.rule for violation in violations})
 
 
 def get(called, returned, served_at, *rows, **other):
@@ -109,7 +109,7 @@ def replay(called, returned, served_at, events, **other):
 
 
 @pytest.mark.parametrize(
-    "one",
+    "op",
     [
         get(60, 70, 3, Row("a/x", 3, "3", 3), Row("b/x", 1, "2", 2), Row("z", 0, None, 0)),
         get(60, 70, 3, Row("a/x", 3, "3"), Row("z", 0, None)),
@@ -130,12 +130,12 @@ def replay(called, returned, served_at, events, **other):
         replay(60, 70, 1, EVENTS[:1], after=0, stale=True),
     ],
 )
-def test_a_true_answer_is_accepted(one):
-    assert broken(one) == []
+def test_correct_response_is_accepted(op):
+    assert violated_rules(op) == []
 
 
 @pytest.mark.parametrize(
-    ("one", "rule"),
+    ("op", "rule"),
     [
         (get(51, 70, 2, Row("a/x", 1, "1", 1)), "real_time"),
         (get(0, 39, 3, Row("a/x", 3, "3", 3)), "real_time"),
@@ -165,25 +165,25 @@ def test_a_true_answer_is_accepted(one):
         (replay(60, 70, 3, [replace(EVENTS[2], txn_id="t2")], after=2), "replays_are_the_log"),
     ],
 )
-def test_a_false_answer_is_rejected(one, rule):
-    assert broken(one) == [rule]
+def test_wrong_response_is_rejected(op, rule):
+    assert violated_rules(op) == [rule]
 
 
-def test_an_answer_that_failed_or_never_came_tells_nothing():
+def test_failed_and_unknown_reads_are_ignored():
     nothing = get(60, 70, 0, Row("a/x", 9, "9", 9))
     failed = replace(nothing, outcome=FAILED)
     unknown = replace(nothing, outcome="unknown", returned_at_ns=None, called_at_ns=80)
-    assert broken(failed, unknown) == []
+    assert violated_rules(failed, unknown) == []
 
 
 def test_a_commit_strictly_follows_what_returned_before_it_was_called():
     two_at_once = [COMMITS[0], replace(COMMITS[1], client="c2"), COMMITS[2]]
     seen = get(11, 19, 2, Row("b/x", 1, "2", 2))
-    assert broken(seen, history=two_at_once) == ["real_time"]
-    assert broken(replace(seen, returned_at_ns=20), history=two_at_once) == []
+    assert violated_rules(seen, history=two_at_once) == ["real_time"]
+    assert violated_rules(replace(seen, returned_at_ns=20), history=two_at_once) == []
 
 
-def test_an_unknown_commit_in_the_log_was_called_before_it():
+def test_logged_unknown_commit_must_respect_its_call_time():
     unknown = replace(
         COMMITS[1],
         client="c2",
@@ -193,54 +193,59 @@ def test_an_unknown_commit_in_the_log_was_called_before_it():
         versions=(),
     )
     history = [COMMITS[0], unknown, COMMITS[2]]
-    assert broken(history=history) == []
+    assert violated_rules(history=history) == []
     too_late = replace(unknown, called_at_ns=51)
-    assert broken(history=[COMMITS[0], too_late, COMMITS[2]]) == ["real_time"]
-    assert broken(history=history[:2], events=EVENTS[:1]) == []
+    assert violated_rules(history=[COMMITS[0], too_late, COMMITS[2]]) == ["real_time"]
+    assert violated_rules(history=history[:2], events=EVENTS[:1]) == []
 
 
 def test_a_client_commits_after_all_it_has_seen():
     swapped = [replace(COMMITS[0], called_at_ns=30, returned_at_ns=30), COMMITS[2]]
     second = replace(COMMITS[1], called_at_ns=30, returned_at_ns=30)
-    assert broken(history=[second, *swapped]) == ["sessions"]
+    assert violated_rules(history=[second, *swapped]) == ["sessions"]
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
-        ({"outcome": FAILED, "commit_ts": 0, "versions": ()}, "failed for certain"),
-        ({"writes": (Write("b/x", "2"), Write("b/y", "2")), "versions": ()}, "not all of it"),
-        ({"writes": (Write("b/x", "other"),)}, "other writes"),
-        ({"writes": (Write("b/y", "2"),)}, "other writes"),
-        ({"versions": (2,)}, "other versions"),
-        ({"txn_id": "t4", "outcome": FAILED}, "nobody sent it"),
+        ({"outcome": FAILED, "commit_ts": 0, "versions": ()}, "definitely failed"),
+        (
+            {"writes": (Write("b/x", "2"), Write("b/y", "2")), "versions": ()},
+            "different number of writes",
+        ),
+        ({"writes": (Write("b/x", "other"),)}, "different writes"),
+        ({"writes": (Write("b/y", "2"),)}, "different writes"),
+        ({"versions": (2,)}, "versions differ"),
+        ({"txn_id": "t4", "outcome": FAILED}, "never sent"),
     ],
 )
-def test_the_log_is_held_against_what_each_commit_was_told(change, words):
-    found = order.check([COMMITS[0], replace(COMMITS[1], **change), COMMITS[2]], EVENTS)
-    assert [violation.rule for violation in found] == ["log_accounts_for_commits"]
-    assert words in found[0].told
+def test_log_is_compared_with_each_commit_and_its_response(change, message):
+    violations = order.check([COMMITS[0], replace(COMMITS[1], **change), COMMITS[2]], EVENTS)
+    assert [violation.rule for violation in violations] == ["log_accounts_for_commits"]
+    assert message in violations[0].details
 
 
-def test_versions_that_were_not_told_are_no_lie():
-    assert broken(history=[replace(one, versions=()) for one in COMMITS]) == []
+def test_unrecorded_versions_are_not_checked():
+    assert violated_rules(history=[replace(op, versions=()) for op in COMMITS]) == []
 
 
-def test_a_stale_read_does_not_make_a_client_forget():
+def test_stale_read_does_not_reset_the_sessions_position():
     second = replace(COMMITS[1], returned_at_ns=20)
     behind = replace(get(20, 20, 1, Row("a/x", 1, "1", 1), stale=True), client="c1")
     last = replace(get(20, 20, 1, Row("a/x", 1, "1", 1)), client="c1")
-    assert broken(history=[COMMITS[0], second, behind, COMMITS[2]]) == []
-    assert broken(history=[COMMITS[0], second, behind, last, COMMITS[2]]) == ["sessions"]
+    assert violated_rules(history=[COMMITS[0], second, behind, COMMITS[2]]) == []
+    assert violated_rules(history=[COMMITS[0], second, behind, last, COMMITS[2]]) == ["sessions"]
 
 
-def test_a_lost_commit_is_told():
-    found = order.check(COMMITS, EVENTS[:2])
-    assert [str(violation).split(":")[0] for violation in found] == ["log_accounts_for_commits"]
-    assert "acknowledged and not in the log" in str(found[0])
+def test_lost_commit_is_reported():
+    violations = order.check(COMMITS, EVENTS[:2])
+    assert [str(violation).split(":")[0] for violation in violations] == [
+        "log_accounts_for_commits"
+    ]
+    assert "acknowledged and not in the log" in str(violations[0])
 
 
-def test_preconditions_speak_of_the_state_before_the_commit():
+def test_preconditions_apply_to_the_state_before_the_commit():
     good = [
         Precondition("a/x", "version", 1),
         Precondition("z", "absent"),
@@ -252,79 +257,79 @@ def test_preconditions_speak_of_the_state_before_the_commit():
         Precondition("a/y", "absent"),
         Precondition("b/x", "unchanged_since", 1),
     ]
-    for wanted in good:
-        last = replace(COMMITS[2], preconditions=(wanted,))
-        assert broken(history=[*COMMITS[:2], last]) == [], wanted
-    for wanted in bad:
-        last = replace(COMMITS[2], preconditions=(*good, wanted))
-        assert broken(history=[*COMMITS[:2], last]) == ["preconditions_held"], wanted
+    for precondition in good:
+        last = replace(COMMITS[2], preconditions=(precondition,))
+        assert violated_rules(history=[*COMMITS[:2], last]) == [], precondition
+    for precondition in bad:
+        last = replace(COMMITS[2], preconditions=(*good, precondition))
+        assert violated_rules(history=[*COMMITS[:2], last]) == ["preconditions_held"], precondition
 
 
-def refused(called, returned, *wanted):
+def rejected(called, returned, *precondition):
     return Commit(
         **{**done("r", called, returned), "outcome": FAILED},
         txn_id="r",
         writes=(Write("a/x", "r"),),
-        preconditions=wanted,
+        preconditions=precondition,
         conflict=True,
     )
 
 
 @pytest.mark.parametrize(
-    ("one", "rules"),
+    ("op", "rules"),
     [
-        (refused(60, 70, Precondition("a/x", "version", 1)), []),
-        (refused(60, 70, Precondition("a/x", "version", 3)), ["refusals_had_a_reason"]),
-        (refused(45, 70, Precondition("a/x", "version", 3)), []),
-        (refused(31, 45, Precondition("a/x", "version", 1)), []),
-        (refused(31, 39, Precondition("a/x", "version", 1)), ["refusals_had_a_reason"]),
-        (refused(31, 39, Precondition("a/x", "absent")), []),
-        (refused(5, 8, Precondition("a/x", "version", 0)), []),
-        (refused(5, 8, Precondition("a/x", "version", 1)), []),
-        (refused(5, 8, Precondition("z", "absent")), ["refusals_had_a_reason"]),
+        (rejected(60, 70, Precondition("a/x", "version", 1)), []),
+        (rejected(60, 70, Precondition("a/x", "version", 3)), ["conflicts_are_justified"]),
+        (rejected(45, 70, Precondition("a/x", "version", 3)), []),
+        (rejected(31, 45, Precondition("a/x", "version", 1)), []),
+        (rejected(31, 39, Precondition("a/x", "version", 1)), ["conflicts_are_justified"]),
+        (rejected(31, 39, Precondition("a/x", "absent")), []),
+        (rejected(5, 8, Precondition("a/x", "version", 0)), []),
+        (rejected(5, 8, Precondition("a/x", "version", 1)), []),
+        (rejected(5, 8, Precondition("z", "absent")), ["conflicts_are_justified"]),
         (
-            refused(60, 70, Precondition("z", "absent"), Precondition("a/y", "absent")),
+            rejected(60, 70, Precondition("z", "absent"), Precondition("a/y", "absent")),
             [],
         ),
-        (refused(60, 70), ["refusals_had_a_reason"]),
+        (rejected(60, 70), ["conflicts_are_justified"]),
     ],
 )
-def test_a_refusal_needs_a_conflict_while_it_was_under_way(one, rules):
-    assert broken(one) == rules
+def test_rejection_requires_a_conflict_during_the_call(op, rules):
+    assert violated_rules(op) == rules
 
 
-def test_nobody_meets_what_was_only_inside_a_commit():
+def test_intermediate_states_of_a_commit_are_invisible():
     event = Event(1, "t1", (Written("k", 1, "1"), Written("k", 2, None)))
-    history = [committed(event, "c", 0, 10), refused(0, 20, Precondition("k", "absent"))]
-    assert broken(history=history, events=[event]) == ["refusals_had_a_reason"]
-    late = refused(0, 20, Precondition("k", "version", 0))
-    assert broken(history=[history[0], late], events=[event]) == []
+    history = [committed(event, "c", 0, 10), rejected(0, 20, Precondition("k", "absent"))]
+    assert violated_rules(history=history, events=[event]) == ["conflicts_are_justified"]
+    late = rejected(0, 20, Precondition("k", "version", 0))
+    assert violated_rules(history=[history[0], late], events=[event]) == []
 
 
 def test_a_commit_that_failed_for_another_reason_needs_no_conflict():
-    one = replace(refused(60, 70, Precondition("z", "absent")), conflict=False)
-    assert broken(one) == []
+    op = replace(rejected(60, 70, Precondition("z", "absent")), conflict=False)
+    assert violated_rules(op) == []
 
 
-def test_a_broken_run_is_told_in_few_words():
-    lies = [get(60 + n, 60 + n, 3, Row("a/x", 7, "x" * 5_000)) for n in range(100)]
-    found = order.check([*COMMITS, *lies], EVENTS)
-    assert len(found) == order.VIOLATIONS_MAX
-    assert all(len(str(violation)) < 1_500 for violation in found)
-    assert all("Row(key='a/x', version=7" in violation.told for violation in found)
+def test_violation_reports_are_bounded():
+    wrong_reads = [get(60 + n, 60 + n, 3, Row("a/x", 7, "x" * 5_000)) for n in range(100)]
+    violations = order.check([*COMMITS, *wrong_reads], EVENTS)
+    assert len(violations) == order.VIOLATIONS_MAX
+    assert all(len(str(violation)) < 1_500 for violation in violations)
+    assert all("Row(key='a/x', version=7" in violation.details for violation in violations)
 
 
-def test_replicas_may_lag_and_may_not_differ():
+def test_replicas_may_lag_but_not_differ():
     assert list(order.replicas_agree({"n1": EVENTS, "n2": EVENTS[:1], "n3": EVENTS[1:]})) == []
     other = [EVENTS[0], replace(EVENTS[1], chain="other"), replace(EVENTS[2], chain="other")]
-    found = list(order.replicas_agree({"n1": EVENTS, "n2": EVENTS[:1], "n3": other}))
-    assert len(found) == 1
-    assert "n1 has" in found[0].told
-    assert "n3 has" in found[0].told
+    violations = list(order.replicas_agree({"n1": EVENTS, "n2": EVENTS[:1], "n3": other}))
+    assert len(violations) == 1
+    assert "n1 has" in violations[0].details
+    assert "n3 has" in violations[0].details
 
 
 def lines_run(history, events):
-    """How many lines of the checker's own code a check runs; time would tell of the machine."""
+    """Count the checker's executed lines, which unlike time does not depend on the machine."""
     files = {order.__file__, oracle.__file__}
     count = 0
 
@@ -344,12 +349,12 @@ def lines_run(history, events):
     return count
 
 
-def test_the_work_grows_as_the_history_does():
-    def lines_an_operation(operations):
+def test_checker_runs_in_linear_time():
+    def lines_per_operation(operations):
         busy = traffic.Traffic(operations=operations, keys=8, clients=10)
-        made = traffic.make(random.Random(1), busy)
-        return lines_run(*made) / len(made.history)
+        run = traffic.make(random.Random(1), busy)
+        return lines_run(*run) / len(run.history)
 
-    few, many = lines_an_operation(1_000), lines_an_operation(8_000)
+    few, many = lines_per_operation(1_000), lines_per_operation(8_000)
     assert few < 120
     assert many < 1.1 * few

@@ -1,8 +1,8 @@
-"""Makes good histories: clients that overlap at random on a store that is right by construction.
+"""Generates valid histories: randomly overlapping clients on a store that is trivially correct.
 
-Each operation takes effect in one instant between call and return; an unknown commit at any time
-after its call, or never. The store is its own, so that an error in the oracle does not excuse
-itself.
+Each operation takes effect atomically between its call and its return; an unknown commit does so at
+any time after its call, or never. The store shares no code with the oracle, so that a bug in the
+oracle cannot hide itself.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BEGIN_US = 1_700_000_000_000_000
 
 
 class Recorded(NamedTuple):
-    """What a run leaves behind."""
+    """The history and the log of a run."""
 
     history: list[Operation]
     events: list[Event]
@@ -70,8 +70,8 @@ class Store:
 
     def get(self, key: str, at: int) -> Row:
         versions = self._versions.get(key, [])
-        place = bisect_right(versions, at, key=attrgetter("commit_ts"))
-        return versions[place - 1] if place else Row(key, 0, None, 0)
+        index = bisect_right(versions, at, key=attrgetter("commit_ts"))
+        return versions[index - 1] if index else Row(key, 0, None, 0)
 
     def scan(self, prefix: str, at: int) -> tuple[Row, ...]:
         keys = sorted(key for key in self._versions if key.startswith(prefix))
@@ -79,33 +79,33 @@ class Store:
         return tuple(row for row in rows if row.value is not None)
 
     def replay(self, after: int, through: int, prefix: str) -> tuple[Event, ...]:
-        told = []
+        events = []
         for event in self.events[after:through]:
             writes = tuple(write for write in event.writes if write.key.startswith(prefix))
             if writes:
-                told.append(msgspec.structs.replace(event, writes=writes))
-        return tuple(told)
+                events.append(msgspec.structs.replace(event, writes=writes))
+        return tuple(events)
 
-    def allows(self, wanted: Precondition) -> bool:
-        row = self.get(wanted.key, self.last_ts)
-        match wanted.expectation:
+    def allows(self, precondition: Precondition) -> bool:
+        row = self.get(precondition.key, self.last_ts)
+        match precondition.expectation:
             case "version":
-                return row.version == wanted.number
+                return row.version == precondition.number
             case "absent":
                 return row.value is None
             case _:
-                return row.commit_ts is not None and row.commit_ts <= wanted.number
+                return row.commit_ts is not None and row.commit_ts <= precondition.number
 
 
 @dataclass(frozen=True)
 class Traffic:
-    """How many do what; the shares are probabilities."""
+    """Workload parameters; the floats are probabilities."""
 
     clients: int = 5
     operations: int = 80
     keys: int = 4
     tick_ns: int = 1
-    """The grain of the clock; a coarse one often sees call and return at one moment."""
+    """The clock's resolution; with a coarse clock, call and return times often coincide."""
     commits: float = 0.5
     preconditions: float = 0.3
     unknown: float = 0.1
@@ -137,8 +137,8 @@ class _Run:
         at_ns = self.now_ns + self.rng.randint(1, most_ns)
         heapq.heappush(self._agenda, (at_ns, next(self._numbers), act))
 
-    def _chance(self, share: float) -> bool:
-        return self.rng.random() < share
+    def _chance(self, probability: float) -> bool:
+        return self.rng.random() < probability
 
     def _seen_ns(self) -> int:
         return self.now_ns // self.traffic.tick_ns * self.traffic.tick_ns
@@ -157,16 +157,16 @@ class _Run:
         else:
             self._call_read(client)
 
-    def _return(self, one: Operation) -> None:
-        one.returned_at_ns = self._seen_ns()
-        self.history.append(one)
-        self._later(300, lambda: self._next(one.client))
+    def _return(self, op: Operation) -> None:
+        op.returned_at_ns = self._seen_ns()
+        self.history.append(op)
+        self._later(300, lambda: self._next(op.client))
 
     def _call_commit(self, client: str) -> None:
         txn_id = f"t{self._started}"
         keys = [self._key() for _ in range(self.rng.choice((1, 1, 2, 3)))]
-        values = [None if self._chance(0.2) else f"{txn_id}.{place}" for place in range(len(keys))]
-        one = Commit(
+        values = [None if self._chance(0.2) else f"{txn_id}.{index}" for index in range(len(keys))]
+        op = Commit(
             client=client,
             called_at_ns=self._seen_ns(),
             txn_id=txn_id,
@@ -175,21 +175,21 @@ class _Run:
         )
         if self._chance(self.traffic.unknown):
             if self._chance(0.6):
-                self._later(4_000, lambda: self._apply(one))
-            self._later(1_500, lambda: self._give_up(one))
+                self._later(4_000, lambda: self._apply(op))
+            self._later(1_500, lambda: self._give_up(op))
         elif self._chance(self.traffic.failed):
-            one.outcome = FAILED
-            self._later(500, lambda: self._return(one))
+            op.outcome = FAILED
+            self._later(500, lambda: self._return(op))
         else:
-            self._later(500, lambda: self._commit(one))
+            self._later(500, lambda: self._commit(op))
 
     def _preconditions(self) -> tuple[Precondition, ...]:
         if not self._chance(self.traffic.preconditions):
             return ()
-        wanted = []
+        preconditions = []
         for _ in range(self.rng.choice((1, 1, 2))):
             row = self.store.get(self._key(), self.store.last_ts)
-            wanted.append(
+            preconditions.append(
                 self.rng.choice(
                     (
                         Precondition(row.key, "version", row.version),
@@ -198,27 +198,27 @@ class _Run:
                     )
                 )
             )
-        return tuple(wanted)
+        return tuple(preconditions)
 
-    def _apply(self, one: Commit) -> Event | None:
-        if all(map(self.store.allows, one.preconditions)):
-            return self.store.commit(one.txn_id, one.writes)
+    def _apply(self, op: Commit) -> Event | None:
+        if all(map(self.store.allows, op.preconditions)):
+            return self.store.commit(op.txn_id, op.writes)
         return None
 
-    def _give_up(self, one: Commit) -> None:
-        self.history.append(one)
-        self._later(300, lambda: self._next(one.client))
+    def _give_up(self, op: Commit) -> None:
+        self.history.append(op)
+        self._later(300, lambda: self._next(op.client))
 
-    def _commit(self, one: Commit) -> None:
-        event = self._apply(one)
+    def _commit(self, op: Commit) -> None:
+        event = self._apply(op)
         if event is None:
-            one.outcome = FAILED
-            one.conflict = True
+            op.outcome = FAILED
+            op.conflict = True
         else:
-            one.outcome = OK
-            one.commit_ts = event.commit_ts
-            one.versions = tuple(write.version for write in event.writes)
-        self._later(500, lambda: self._return(one))
+            op.outcome = OK
+            op.commit_ts = event.commit_ts
+            op.versions = tuple(write.version for write in event.writes)
+        self._later(500, lambda: self._return(op))
 
     def _call_read(self, client: str) -> None:
         called_at_ns = self._seen_ns()
@@ -233,30 +233,30 @@ class _Run:
         at = rng.randint(0, served_at) if self._chance(self.traffic.at) else None
         point = served_at if at is None else at
         prefix = rng.choice(("", "a/", "b/"))
-        one: Operation
+        op: Operation
         match rng.choice("ggggsr"):
             case "g":
                 keys = tuple(dict.fromkeys(self._key() for _ in range(rng.choice((1, 1, 2, 3)))))
-                one = Get(client=client, called_at_ns=called_at_ns, keys=keys, at=at)
-                one.rows = tuple(store.get(key, point) for key in keys)
+                op = Get(client=client, called_at_ns=called_at_ns, keys=keys, at=at)
+                op.rows = tuple(store.get(key, point) for key in keys)
             case "s":
-                one = Scan(client=client, called_at_ns=called_at_ns, prefix=prefix, at=at)
-                one.rows = store.scan(prefix, point)
+                op = Scan(client=client, called_at_ns=called_at_ns, prefix=prefix, at=at)
+                op.rows = store.scan(prefix, point)
             case _:
                 after = rng.randint(max(0, served_at - 20), served_at)
-                one = Replay(client=client, called_at_ns=called_at_ns, after=after, prefix=prefix)
-                one.events = store.replay(after, served_at, prefix)
-        one.stale, one.served_at, one.outcome = stale, served_at, OK
-        self._later(500, lambda: self._return(one))
+                op = Replay(client=client, called_at_ns=called_at_ns, after=after, prefix=prefix)
+                op.events = store.replay(after, served_at, prefix)
+        op.stale, op.served_at, op.outcome = stale, served_at, OK
+        self._later(500, lambda: self._return(op))
 
 
 def make(rng: random.Random, traffic: Traffic) -> Recorded:
-    """A good history, and the log it left."""
+    """Generate a valid history and its log."""
     return _Run(rng, traffic).run()
 
 
 def mixed(rng: random.Random) -> Traffic:
-    """A traffic of any sort: crowded or not, a fine or a coarse clock, more or less in doubt."""
+    """Draw random workload parameters."""
     return Traffic(
         clients=rng.choice((1, 2, 5, 9)),
         operations=rng.choice((40, 80, 120)),

@@ -1,4 +1,4 @@
-"""What a checker found: which rule is broken, and by what."""
+"""A violation reported by a checker."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Violation:
-    """One broken promise; `told` names the operations or events that show it."""
+    """A broken rule; `details` names the operations or events that show it."""
 
     rule: str
-    told: str
+    details: str
 
     def __str__(self) -> str:
-        return f"{self.rule}: {self.told}"
+        return f"{self.rule}: {self.details}"

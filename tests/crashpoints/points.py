@@ -1,8 +1,7 @@
-"""The points at which a node is killed: the N-th time one of its threads makes a system call.
+"""Crash points: a node is killed the Nth time one of its threads makes a given system call.
 
-strace kills the process as that thread enters the call, so the call itself is not made any more.
-How often each call is made is measured on a run that is let live. (With --seccomp-bpf strace 6.1
-would be quicker, and inject nothing.)
+strace kills the process on entry to the call, so the call is not executed. Call counts are measured
+in an uninterrupted run. --seccomp-bpf would be faster, but with it strace 6.1 injects nothing.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ CALLS = (
     "mkdir",
     "sendmsg",
 )
-"""What changes a disk, and what tells others about it."""
+"""The calls that modify the disk or send messages."""
 
 _LINE = re.compile(r"^(\d+) +([a-z0-9_]+)\(", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Point:
-    """`call` is about to be made by a thread that made it `number` - 1 times."""
+    """The `number`th time that a thread makes the system call `call`."""
 
     call: str
     number: int
@@ -42,46 +41,48 @@ class Point:
 
 
 @dataclass
-class Found:
-    """What a series of points came to."""
+class SeriesResult:
+    """The results of a series of crash points."""
 
     hit: list[str] = field(default_factory=list)
     missed: list[str] = field(default_factory=list)
-    """Points the run did not reach: they prove nothing."""
+    """Points that the run never reached."""
     reopened_s: list[float] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
 
 
 def missing() -> str:
-    """Why no process can be killed at a point here, in a sentence; empty: it can."""
+    """Describe the missing prerequisite, or return "" if there is none."""
     return "" if shutil.which("strace") else "the Debian package strace is not installed"
 
 
-def killing(point: Point) -> list[str]:
-    """The strace options that kill at the point."""
+def kill_options(point: Point) -> list[str]:
+    """Return the strace options that kill at the point."""
     injection = f"inject={point.call}:signal=KILL:when={point.number}"
     return ["-e", f"trace={point.call}", "-e", injection, "-o", "/dev/null"]
 
 
-def counting(trace: Path) -> list[str]:
-    """The strace options that only note calls."""
+def count_options(trace: Path) -> list[str]:
+    """Return the strace options that only log calls."""
     return ["-e", f"trace={','.join(CALLS)}", "-e", "signal=none", "-o", str(trace)]
 
 
-def counted(trace: Path) -> dict[str, int]:
-    """How often the thread that made each call most often made it."""
-    made = Counter(_LINE.findall(trace.read_text()))
-    return {call: max([n for (_, c), n in made.items() if c == call], default=0) for call in CALLS}
+def count_calls(trace: Path) -> dict[str, int]:
+    """Return the highest per-thread count of each call."""
+    per_thread = Counter(_LINE.findall(trace.read_text()))
+    return {
+        call: max([n for (_, c), n in per_thread.items() if c == call], default=0) for call in CALLS
+    }
 
 
-def chosen(counts: dict[str, int], how_many: int | None, draw: random.Random) -> list[Point]:
-    """So many points, spread evenly over the calls and over the run; None: every one."""
+def choose_points(counts: dict[str, int], count: int | None, rng: random.Random) -> list[Point]:
+    """Sample points evenly across the calls; return all points if `count` is None."""
     by_call = {c: [Point(c, n) for n in range(1, most + 1)] for c, most in counts.items() if most}
-    if how_many is None:
+    if count is None:
         return [point for points in by_call.values() for point in points]
     picked: list[Point] = []
     calls = list(by_call)
-    for place in range(how_many):
-        rest = [point for point in by_call[calls[place % len(calls)]] if point not in picked]
-        picked += draw.sample(rest, min(1, len(rest)))
+    for index in range(count):
+        rest = [point for point in by_call[calls[index % len(calls)]] if point not in picked]
+        picked += rng.sample(rest, min(1, len(rest)))
     return picked

@@ -1,4 +1,4 @@
-"""One run over crash points: which points, in which role, and what all of them came to."""
+"""Selects crash points for each scenario, runs them and combines the results."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.crashpoints.lone import Lone, born, reborn
-from tests.crashpoints.points import Found, Point, chosen
-from tests.crashpoints.three import MADE_AT_WORK, crash_one_of_three
+from tests.crashpoints.points import Point, SeriesResult, choose_points
+from tests.crashpoints.single_node import SingleNode, crash_fresh_node, crash_repeatedly
+from tests.crashpoints.three_nodes import SERVING_CALLS, crash_one_of_three
 
 REOPENED_S_MAX = 60.0
-"""A machine that is busy with other things is slow; a node that is stuck is slower."""
+"""Generous enough for a busy machine; it only detects a stuck recovery."""
 
-Series = tuple[str, "Callable[[Path, list[Point]], Found]", list[Point]]
+Series = tuple[str, Callable[[Path, list[Point]], SeriesResult], list[Point]]
 
 
 @dataclass
 class Outcome:
-    """What all points came to; green only without violations."""
+    """The combined results. The run passes only if there are no violations."""
 
     points: int = 0
     points_by_role: dict[str, int] = field(default_factory=dict)
@@ -34,38 +34,41 @@ class Outcome:
 
 
 def run(folder: Path, seed: int, points: int | None) -> Outcome:
-    """So many points over all roles, drawn from the seed; None: every point of every role.
+    """Run `points` crash points drawn from the seed, or all of them if None.
 
-    The node alone and the cluster of three are broken side by side.
+    Two scenarios run concurrently.
     """
-    draw = random.Random(seed)
-    node = Lone(folder / "measured")
-    calls_born, calls_reborn = node.measure(), node.measure()
+    rng = random.Random(seed)
+    node = SingleNode(folder / "measured")
+    first_start_calls, restart_calls = node.measure(), node.measure()
     shares = (None, None, None) if points is None else _shares(points)
     series: list[Series] = [
-        ("born", born, chosen(calls_born, shares[0], draw)),
-        ("reborn", reborn, chosen(calls_reborn, shares[1], draw)),
-        ("one of three", crash_one_of_three, chosen(MADE_AT_WORK, shares[2], draw)),
+        ("fresh node", crash_fresh_node, choose_points(first_start_calls, shares[0], rng)),
+        ("repeated crashes", crash_repeatedly, choose_points(restart_calls, shares[1], rng)),
+        ("one of three", crash_one_of_three, choose_points(SERVING_CALLS, shares[2], rng)),
     ]
     outcome = Outcome()
     with ThreadPoolExecutor(2) as pool:
-        running = [pool.submit(broken, folder, at) for _, broken, at in series]
-        for (role, _, _), ended in zip(series, running, strict=True):
-            _add(outcome, role, ended.result())
+        running = [
+            pool.submit(scenario, folder, scenario_points)
+            for _, scenario, scenario_points in series
+        ]
+        for (role, _, _), future in zip(series, running, strict=True):
+            _add(outcome, role, future.result())
     return outcome
 
 
 def _shares(points: int) -> tuple[int, int, int]:
-    reborn_share = three_share = points * 3 // 10
-    return points - reborn_share - three_share, reborn_share, three_share
+    repeated_share = three_share = points * 3 // 10
+    return points - repeated_share - three_share, repeated_share, three_share
 
 
-def _add(outcome: Outcome, role: str, found: Found) -> None:
-    outcome.points += len(found.hit)
-    outcome.points_by_role[role] = len(found.hit)
-    outcome.missed += [f"{role}, {point}" for point in found.missed]
-    outcome.violations += found.violations
-    slowest_s = max(found.reopened_s, default=0.0)
+def _add(outcome: Outcome, role: str, results: SeriesResult) -> None:
+    outcome.points += len(results.hit)
+    outcome.points_by_role[role] = len(results.hit)
+    outcome.missed += [f"{role}, {point}" for point in results.missed]
+    outcome.violations += results.violations
+    slowest_s = max(results.reopened_s, default=0.0)
     outcome.reopened_s_max = max(outcome.reopened_s_max, round(slowest_s, 2))
     if slowest_s > REOPENED_S_MAX:
-        outcome.violations.append(f"{role}: a node took {slowest_s:.1f} s to come back")
+        outcome.violations.append(f"{role}: a node took {slowest_s:.1f} s to recover")

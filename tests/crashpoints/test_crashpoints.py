@@ -1,4 +1,4 @@
-"""G1, G4, G6, G9: killed at any system call, a node comes back with all that was acknowledged."""
+"""G1, G4, G6, G9: a node killed at any system call recovers all acknowledged writes."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import sys
 
 import pytest
 
-from tests.chaos.needs import needs
 from tests.chaos.sandbox import ROOT
-from tests.crashpoints.points import Point, chosen, counted, missing
+from tests.crashpoints.points import Point, choose_points, count_calls, missing
+from tests.helpers.prerequisites import skip_if
 
 POINTS = 12
-"""`scripts/soak` tries more; unit tests lose power at every operation of the journal."""
+"""`scripts/soak` tries more, and unit tests simulate power loss at every journal operation."""
 POINTS_MIN = 10
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_what_was_acknowledged_is_there_after_a_crash_at_any_call(tmp_path):
-    needs(missing())
+def test_acknowledged_writes_survive_a_crash_at_any_system_call(tmp_path):
+    skip_if(missing())
     command = [
         sys.executable,
         str(ROOT / "scripts" / "faults" / "crashpoints.py"),
@@ -30,36 +30,36 @@ def test_what_was_acknowledged_is_there_after_a_crash_at_any_call(tmp_path):
     ]
     command += ["--points-min", str(POINTS_MIN), "--directory", str(tmp_path / "points")]
     command += ["--seed", "1"]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=840)
-    print(ended.stdout)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=840)
+    print(result.stdout)
+    assert result.returncode == 0, result.stdout + result.stderr
     report = json.loads((tmp_path / "points" / "report.json").read_text())
     assert report["points"] >= POINTS_MIN
-    assert set(report["points_by_role"]) == {"born", "reborn", "one of three"}
+    assert set(report["points_by_role"]) == {"fresh node", "repeated crashes", "one of three"}
 
 
 def test_points_are_spread_over_the_calls_and_drawn_from_the_seed():
     counts = {"fdatasync": 40, "rename": 2, "unlink": 0, "write": 100}
-    picked = chosen(counts, 9, random.Random(4))
-    assert picked == chosen(counts, 9, random.Random(4))
+    picked = choose_points(counts, 9, random.Random(4))
+    assert picked == choose_points(counts, 9, random.Random(4))
     assert len(set(picked)) == len(picked) == 8, "there are only two renames"
     assert {point.call for point in picked} == {"fdatasync", "rename", "write"}
     assert all(1 <= point.number <= counts[point.call] for point in picked)
 
 
-def test_all_points_are_all_points():
-    assert chosen({"rename": 2, "fsync": 1}, None, random.Random(4)) == [
+def test_no_limit_selects_every_point():
+    assert choose_points({"rename": 2, "fsync": 1}, None, random.Random(4)) == [
         Point("rename", 1),
         Point("rename", 2),
         Point("fsync", 1),
     ]
 
 
-def test_calls_are_counted_by_the_thread_that_made_most(tmp_path):
+def test_call_count_is_the_maximum_over_threads(tmp_path):
     trace = tmp_path / "trace"
     trace.write_text(
         "11 fsync(3) = 0\n12 fsync(3) = 0\n12 fsync(4 <unfinished ...>\n"
         '12 <... fsync resumed>) = 0\n11 rename("a", "b") = 0\n12 fsyncing(1) = 0\n'
     )
-    told = counted(trace)
-    assert (told["fsync"], told["rename"], told["write"]) == (2, 1, 0)
+    counts = count_calls(trace)
+    assert (counts["fsync"], counts["rename"], counts["write"]) == (2, 1, 0)

@@ -1,7 +1,7 @@
-"""Fuzzes one target with coverage guidance: ``python -m tests.fuzz.run TARGET SECONDS [SEED]``.
+"""Coverage-guided fuzzing of one target: ``python -m tests.fuzz.run TARGET SECONDS [SEED]``.
 
-Prints libFuzzer's own lines; exits 0 when nothing was found. A finding leaves the input beside the
-report and can be run again by giving its path in place of the seconds.
+Prints libFuzzer's output and exits with 0 if nothing was found. To reproduce a finding, pass the
+path of the saved input instead of SECONDS.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ with atheris.instrument_imports(
 
 RSS_MIB_MAX = 1024
 INPUT_S_MAX = 10
-"""A hang, on a machine however busy; a slow decoder shows in the number of inputs."""
+"""Detects hangs even on a busy machine. A slow decoder shows up as a low input count."""
 INPUT_BYTES_MAX = 65536
 
 
 def main() -> None:
-    name, how = sys.argv[1], sys.argv[2]
+    name, seconds_or_path = sys.argv[1], sys.argv[2]
     target = TARGETS[name]
-    if not how.isdigit():
-        target(Path(how).read_bytes())
+    if not seconds_or_path.isdigit():
+        target(Path(seconds_or_path).read_bytes())
         return
     corpus = Path(tempfile.mkdtemp(prefix=f"fuzz-{name}-"))
     for number, seed in enumerate(seeds()[name]):
         (corpus / f"seed-{number}").write_bytes(seed)
     options = [
         sys.argv[0],
-        f"-max_total_time={how}",
+        f"-max_total_time={seconds_or_path}",
         f"-rss_limit_mb={RSS_MIB_MAX}",
         f"-timeout={INPUT_S_MAX}",
         f"-max_len={INPUT_BYTES_MAX}",

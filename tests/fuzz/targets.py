@@ -1,7 +1,7 @@
-"""What is fuzzed: every function that reads bytes from outside, and the only errors it may raise.
+"""Fuzz targets: every decoder of untrusted bytes, with the errors that it may raise.
 
-A target takes bytes and returns; anything it raises is a finding. Where there is an encoder, what
-was decoded must encode to the same bytes: one meaning, one form.
+Any exception that escapes a target is a finding. Where an encoder exists, decoded values must
+round-trip.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from tests.simulation.files import SimulatedFiles
 
 
 def peer_frames(data: bytes) -> None:
-    """The stream of a peer's connection, in pieces of any size."""
+    """A peer connection's byte stream, fed in chunks of arbitrary size."""
     reader = wire.FrameReader()
-    cut = data[0] + 1 if data else 1
+    chunk_size = data[0] + 1 if data else 1
     with contextlib.suppress(WireError):
-        for start in range(0, len(data), cut):
-            for payload in reader.feed(data[start : start + cut]):
+        for start in range(0, len(data), chunk_size):
+            for payload in reader.feed(data[start : start + chunk_size]):
                 peer_message(payload)
-    if reader.buffered_bytes > wire.FRAME_BYTES_MAX + cut + 16:
-        raise AssertionError(f"{reader.buffered_bytes} bytes are held for one frame")
+    if reader.buffered_bytes > wire.FRAME_BYTES_MAX + chunk_size + 16:
+        raise AssertionError(f"{reader.buffered_bytes} bytes are buffered for one frame")
 
 
 def peer_message(data: bytes) -> None:
-    """One message of a peer."""
+    """A single peer message, whose encoding must be canonical."""
     try:
         message = wire.decode(data)
     except WireError:
@@ -53,30 +53,30 @@ def peer_message(data: bytes) -> None:
 
 
 def peer_hello(data: bytes) -> None:
-    """The first frame of a connection, either way."""
+    """The handshake frame of a connection, in either direction."""
     with contextlib.suppress(WireError):
         hello = handshake.decode_hello(data)
         if handshake.decode_hello(handshake.encode_hello(hello)) != hello:
-            raise AssertionError("a hello does not come back as it was")
+            raise AssertionError("a hello does not round-trip")
     with contextlib.suppress(WireError):
         reply = handshake.decode_reply(data)
         if handshake.decode_reply(handshake.encode_reply(reply)) != reply:
-            raise AssertionError("a reply does not come back as it was")
+            raise AssertionError("a reply does not round-trip")
 
 
 def log_entry(data: bytes) -> None:
-    """The payloads of the log: groups and what is in them, membership changes."""
+    """Log entry payloads: groups, submissions, transactions and membership changes."""
     with contextlib.suppress(CodecError):
         for encoded in codec.decode_group(data).submissions:
             codec.decode_submission(encoded)
     with contextlib.suppress(CodecError):
-        # Only the transaction within has a fingerprint, so only that needs to be canonical.
+        # Only the inner transaction is fingerprinted, so only it needs to be canonical.
         codec.decode_transaction(codec.decode_submission(data).transaction)
     with contextlib.suppress(CodecError):
         transaction = codec.decode_transaction(data)
-        # Bytes may have fields that only a newer program knows; of those known there is one form.
+        # Unknown fields from newer versions are dropped, so compare values rather than bytes.
         if codec.decode_transaction(codec.encode_transaction(transaction)) != transaction:
-            raise AssertionError("a transaction does not come back as it was")
+            raise AssertionError("a transaction does not round-trip")
         with contextlib.suppress(RequestError):
             validation.check_transaction(transaction)
     with contextlib.suppress(msgspec.DecodeError, ValueError):
@@ -86,7 +86,7 @@ def log_entry(data: bytes) -> None:
 
 
 def client_commit(data: bytes) -> None:
-    """A commit from the wire, as far as the proposal."""
+    """A commit request, through validation."""
     try:
         request = state_pb2.CommitRequest.FromString(data)
     except DecodeError:
@@ -116,7 +116,7 @@ def v1_write(data: bytes) -> None:
 
 
 def settings_file(data: bytes) -> None:
-    """A TOML file of settings."""
+    """A TOML configuration file."""
     path = Path("/dev/shm/statehouse-fuzz-settings.toml")
     path.write_bytes(data)
     with contextlib.suppress(ConfigError):
@@ -124,7 +124,7 @@ def settings_file(data: bytes) -> None:
 
 
 def journal_file(data: bytes) -> None:
-    """A journal with some of its bytes replaced: read, cut at a torn end, or refused by name."""
+    """A corrupted journal must be read, truncated at a torn tail, or rejected as corrupt."""
     disk = SimulatedFiles()
     directory = Path("/disk/journal")
     disk.make_directory(directory.parent)
@@ -133,11 +133,11 @@ def journal_file(data: bytes) -> None:
         journal.append(b"\x00payload %d" % index, index, 1)
     journal.flush()
     journal.close()
-    draw = random.Random(data)
-    name = draw.choice(disk.list_directory(directory))
+    rng = random.Random(data)
+    name = rng.choice(disk.list_directory(directory))
     handle = disk.open(directory / name)
     size = disk.size(handle)
-    disk.write(handle, draw.randrange(size), data[: draw.randrange(1, 64)])
+    disk.write(handle, rng.randrange(size), data[: rng.randrange(1, 64)])
     disk.close(handle)
     with contextlib.suppress(JournalCorruptError):
         Journal.open(directory, disk, report=lambda line: None).close()
@@ -160,7 +160,7 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
 
 
 def seeds() -> dict[str, list[bytes]]:
-    """A few good inputs for each target, to start from."""
+    """Return a seed corpus of valid inputs for each target."""
     member = handshake.Hello("raft", "n2", "uuid", "cluster", "127.0.0.1:1", "127.0.0.1:2")
     append = {
         "type": "append_entries",
@@ -177,8 +177,8 @@ def seeds() -> dict[str, list[bytes]]:
     write.value.json = b'{"nested": [1, 2.5, "text", null, true]}'
     transaction = codec.encode_transaction(commits.transaction_from_wire(commit)[0])
     submission = codec.encode_submission(model.Submission(0, 0, transaction))
-    old = v1.WriteRequest(txn_id="t", namespace="n", agent_id="a", key="k")
-    old.value.update({"number": 1, "list": [1, {"deep": None}], "text": "x"})
+    v1_request = v1.WriteRequest(txn_id="t", namespace="n", agent_id="a", key="k")
+    v1_request.value.update({"number": 1, "list": [1, {"deep": None}], "text": "x"})
     message = wire.encode(append)
     return {
         "peer_frames": [wire.frame(message), wire.frame(handshake.encode_hello(member))],
@@ -189,27 +189,27 @@ def seeds() -> dict[str, list[bytes]]:
             submission,
             codec.encode_group(codec.Group(1, (submission,), 2, bytes(32))),
         ],
-        "client_commit": [commit.SerializeToString(), *_marks()],
+        "client_commit": [commit.SerializeToString(), *_system_record_commits()],
         "client_value": [write.value.json, b"[[[[]]]]", b"1e3"],
-        "v1_write": [old.SerializeToString()],
+        "v1_write": [v1_request.SerializeToString()],
         "settings_file": [b'name = "n1"\nlisten = "127.0.0.1:1"\n'],
         "journal_file": [b"\x00" * 40, b"\xff" * 8],
     }
 
 
-def _marks() -> list[bytes]:
-    """Commits of one mark each."""
+def _system_record_commits() -> list[bytes]:
+    """Return commits that each write one system record."""
     op_id = {"client_id": b"c" * 16, "sequence": 1}
-    marks = (
+    records = (
         {"label": {"name": "x", "commit_ts": 1}, "if_version": 1, "if_version_given": True},
         {"fork": {"parent_id": "a", "commit_ts": 1}},
         {"cursor": {"name": "x", "through": 1, "agent_id": "a", "prefix": "k"}},
     )
     operations = [
-        {"namespace": "n", "agent_id": "" if "cursor" in mark else "b", "mark": mark}
-        for mark in marks
+        {"namespace": "n", "agent_id": "" if "cursor" in record else "b", "mark": record}
+        for record in records
     ]
     return [
-        state_pb2.CommitRequest(op_id=op_id, operations=[told]).SerializeToString()
-        for told in operations
+        state_pb2.CommitRequest(op_id=op_id, operations=[operation]).SerializeToString()
+        for operation in operations
     ]

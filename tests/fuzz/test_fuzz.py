@@ -1,4 +1,4 @@
-"""G10: bytes from outside raise typed errors only, in bounded memory and time."""
+"""G10: untrusted input raises only typed errors, in bounded memory and time."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.fuzz.targets import TARGETS, seeds
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "1"))
 SEED = os.environ.get("FUZZ_SEED", "1")
-"""The same inputs each time; scripts/soak draws new ones."""
+"""Fixed for reproducibility; scripts/soak uses random seeds."""
 EXECUTIONS_MIN = 200
 
 
 def fuzz(name: str) -> tuple[str, int, str]:
-    """How it ended and what it said, once it had the time for enough inputs."""
+    """Fuzz a target and return its name, exit code and output."""
     for seconds in (SECONDS, SECONDS * 10):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "tests.fuzz.run", name, str(seconds), SEED],
             cwd=ROOT,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -32,17 +32,17 @@ def fuzz(name: str) -> tuple[str, int, str]:
             timeout=seconds * 6 + 60,
             check=False,
         )
-        said = done.stdout + done.stderr
-        # The machine may stand still for as long as the inputs have.
-        if done.returncode != 0 or executed(said) >= EXECUTIONS_MIN:
+        output = result.stdout + result.stderr
+        # Retry with more time if a machine stall used up the first run.
+        if result.returncode != 0 or executed(output) >= EXECUTIONS_MIN:
             break
-    return name, done.returncode, said
+    return name, result.returncode, output
 
 
-def executed(said: str) -> int:
-    """How many inputs were tried."""
-    count = re.search(r"stat::number_of_executed_units: (\d+)", said)
-    assert count is not None, said[-3000:]
+def executed(output: str) -> int:
+    """Return the number of executed inputs."""
+    count = re.search(r"stat::number_of_executed_units: (\d+)", output)
+    assert count is not None, output[-3000:]
     return int(count[1])
 
 
@@ -60,7 +60,7 @@ def test_no_input_raises_anything_but_typed_errors() -> None:
         pytest.importorskip("atheris", reason="atheris is not installed: nothing was fuzzed")
     with ThreadPoolExecutor(2) as pool:
         results = list(pool.map(fuzz, TARGETS))
-    for name, code, said in results:
-        assert code == 0, f"{name}: {said[-3000:]}"
-        print(f"{name}: {executed(said)} inputs")
-        assert executed(said) >= EXECUTIONS_MIN, f"{name} tried {executed(said)} inputs only"
+    for name, code, output in results:
+        assert code == 0, f"{name}: {output[-3000:]}"
+        print(f"{name}: {executed(output)} inputs")
+        assert executed(output) >= EXECUTIONS_MIN, f"{name} tried {executed(output)} inputs only"

@@ -6,8 +6,8 @@ import contextlib
 import subprocess
 from pathlib import Path
 
-from tests.chaos.needs import needs
 from tests.helpers.daemon import DAEMON, running
+from tests.helpers.prerequisites import skip_if
 
 MIB = 1024 * 1024
 
@@ -27,7 +27,7 @@ def small_disk_node(tmp_path, *, mib, daemon=DAEMON):
     script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'
     isolated = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, str(disk)]
     if subprocess.run([*isolated, "true"], capture_output=True).returncode != 0:
-        needs("unprivileged mount namespaces are not available")
+        skip_if("unprivileged mount namespaces are not available")
     command = [*isolated, *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
     command += ["--disk-reserve-mib", "64"]
     with running(command, tmp_path / "log") as (process, address):

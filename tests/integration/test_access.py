@@ -30,12 +30,12 @@ from statehouse import (
     StatehouseError,
     TransactionError,
 )
+from tests.administration.reconnect_storm import reconnect_all
 from tests.helpers import members
 from tests.helpers.agents import error_message
 from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
-from tests.life.reconnect_storm import reconnect_all
 
 KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 

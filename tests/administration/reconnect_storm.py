@@ -1,6 +1,6 @@
 """Reconnects thousands of clients at once to a newly elected leader.
 
-    python -m tests.life.reconnect_storm [--connections 2000] [--directory DIR]
+    python -m tests.administration.reconnect_storm [--connections 2000] [--directory DIR]
 
 Kills the leader of a three-node cluster with TLS and tokens. Each client then opens its own
 connection to the new leader, reads a value and stays connected. All must be served within 30 s

@@ -1,7 +1,7 @@
-"""A cluster as its operators know it: machines with addresses, and data directories on them.
+"""A deployment of real nodes in which names, addresses and data directories are independent.
 
-Names, addresses and directories are told apart, so that each can be used again: a disk is wiped or
-copied back, a node runs twice, a removed one runs on. All processes are real.
+Each can be reused, so that tests can wipe or roll back a disk, run a node twice, or leave a removed
+node running.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tests.helpers.waiting import eventually
 
 MACHINES = 16
 STRAYS_MAX = 4
-ENDS_WITHIN_S = 60.0
-LEVEL_WITHIN_S = 60.0
+EXIT_TIMEOUT_S = 60.0
+SETTLE_TIMEOUT_S = 60.0
 
 
 @dataclass(eq=False)
 class Node:
-    """One process on one machine; `data` is its disk."""
+    """A process on one simulated machine, with its data directory."""
 
     name: str
     machine: int
@@ -67,11 +67,13 @@ class Node:
         )
 
     def end(self, signal_number: int = signal.SIGTERM) -> None:
-        """Ends the process and waits until it is gone."""
+        """Send the signal and wait for the process to exit."""
         if self.process is not None and self.runs():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.process.pid, signal_number)
-            eventually(lambda: not self.runs(), timeout_s=ENDS_WITHIN_S, what=f"{self.name} ended")
+            eventually(
+                lambda: not self.runs(), timeout_s=EXIT_TIMEOUT_S, what=f"{self.name} to exit"
+            )
 
     def status(self) -> NodeStatus | None:
         if not listens(self.client_address):
@@ -85,7 +87,7 @@ class Node:
 
 
 class Site:
-    """All machines; `members` should serve, `strays` run although they are no members any more."""
+    """All machines. `members` should serve; `strays` were removed but are still running."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -98,7 +100,7 @@ class Site:
 
     @property
     def endpoints(self) -> str:
-        """Where clients look: the members, and the removed ones that an old setting still names."""
+        """The members' addresses, plus those of removed nodes, as in an outdated configuration."""
         return ",".join(node.client_address for node in [*self.strays, *self.members.values()])
 
     def new_name(self) -> str:
@@ -106,25 +108,25 @@ class Site:
         return f"n{self.names_used}"
 
     def free_machine(self) -> int:
-        """The first machine on which nothing runs, however often it was used before."""
+        """Return the first unused machine, even if it was used before."""
         taken = {node.machine for node in [*self.members.values(), *self.strays]}
         return next(machine for machine in range(MACHINES) if machine not in taken)
 
     def node(self, name: str, *arguments: str, machine: int | None = None) -> Node:
-        """A node with an empty disk; it does not run yet."""
+        """Create a node with an empty disk, without starting it."""
         self.disks_used += 1
         data = self.folder / f"{name}-disk{self.disks_used}"
         machine = self.free_machine() if machine is None else machine
         return Node(name, machine, data, self.base_port, arguments)
 
-    def forget(self, node: Node) -> None:
-        """A removed node runs on; somebody finds the oldest of them at last, and ends it."""
+    def leave_running(self, node: Node) -> None:
+        """Leave a removed node running, and stop the oldest one if there are too many."""
         self.strays.append(node)
         if len(self.strays) > STRAYS_MAX:
             self.strays.pop(0).end()
 
-    def found(self, size: int) -> None:
-        """Founds the cluster and waits until it serves."""
+    def bootstrap(self, size: int) -> None:
+        """Bootstrap the cluster and wait until it serves."""
         for _ in range(size):
             name = self.new_name()
             self.members[name] = self.node(name)
@@ -135,81 +137,87 @@ class Site:
         self.settle()
 
     def leader(self) -> Node:
-        def look() -> Node | None:
+        def find_leader() -> Node | None:
             for node in self.members.values():
                 status = node.status()
                 if status is not None and status.role == "leader":
                     return node
             return None
 
-        return eventually(look, timeout_s=LEVEL_WITHIN_S, what="a leader")
+        return eventually(find_leader, timeout_s=SETTLE_TIMEOUT_S, what="a leader")
 
-    def remember(self, node: Node) -> None:
-        """Waits until the leader has heard the process of a member that serves since just now.
+    def wait_acknowledged(self, node: Node) -> None:
+        """Wait until a restarted member has acknowledged a new entry to the leader.
 
-        A start that nobody remembers may be forgotten: the disk has promised nothing since then.
+        Until then, rolling back its disk loses nothing that was promised.
         """
-        started = eventually(node.status, timeout_s=LEVEL_WITHIN_S, what=f"{node.name} answers")
+        started = eventually(
+            node.status, timeout_s=SETTLE_TIMEOUT_S, what=f"the status of {node.name}"
+        )
 
-        def is_heard() -> bool:
+        def has_acknowledged() -> bool:
             status = self.leader().status()
-            # The process before it has acknowledged no more than the disk held.
+            # The previous process acknowledged no more than the disk held at startup.
             return status is not None and any(
                 member.name == node.name and member.match_index > started.log_last_index
                 for member in status.members
             )
 
-        eventually(is_heard, timeout_s=LEVEL_WITHIN_S, what=f"an entry acknowledged by {node.name}")
+        eventually(
+            has_acknowledged,
+            timeout_s=SETTLE_TIMEOUT_S,
+            what=f"an entry acknowledged by {node.name}",
+        )
 
     def settle(self) -> None:
-        """Waits until all members that run serve, agree on who belongs, and are level."""
+        """Wait until all running members serve, agree on the membership and have caught up."""
         began_s = time.monotonic()
         goal = 0
         while True:
-            trouble, goal = self._trouble(goal)
-            if not trouble:
+            problem, goal = self._problem(goal)
+            if not problem:
                 return
-            if time.monotonic() > began_s + LEVEL_WITHIN_S:
-                raise AssertionError(f"{trouble}, {LEVEL_WITHIN_S:g} s later; see {self.folder}")
+            if time.monotonic() > began_s + SETTLE_TIMEOUT_S:
+                raise AssertionError(f"{problem}, {SETTLE_TIMEOUT_S:g} s later; see {self.folder}")
             time.sleep(0.1)
 
-    def _trouble(self, goal: int) -> tuple[str, int]:
-        """What is not yet as it should be; and the commit_ts that all must have reached."""
+    def _problem(self, goal: int) -> tuple[str, int]:
+        """Return what is still wrong, if anything, and the commit_ts that all nodes must reach."""
         running = [node for node in self.members.values() if node.process is not None]
         for node in running:
             if not node.runs():
-                raise AssertionError(f"{node.name} ended: {last_lines(node.log)}")
+                raise AssertionError(f"{node.name} exited: {last_lines(node.log)}")
         for node in running:
             status = node.status()
             if status is None or status.lifecycle != "serving":
                 return f"{node.name} does not serve", goal
             if {member.name for member in status.members if member.voter} != set(self.members):
-                return f"{node.name} knows other members than {sorted(self.members)}", goal
+                return f"{node.name} reports members other than {sorted(self.members)}", goal
             goal = goal or status.commit_ts
             if status.commit_ts < goal:
                 return f"{node.name} has commit {status.commit_ts}, not {goal}", goal
         return "", goal
 
     def new_lines(self) -> list[str]:
-        """What all nodes, also those that are gone, logged since this was asked before."""
+        """Return the new log lines of all current and former nodes since the last call."""
         lines = []
         for log in self.folder.glob("*.log"):
             begin = self._read_bytes.get(log, 0)
             new = log.read_bytes()[begin:]
-            # What is still being written is read when it is a whole line.
+            # Leave an incomplete last line for the next call.
             size = new.rfind(b"\n") + 1
             lines += new[:size].decode(errors="replace").splitlines()
             self._read_bytes[log] = begin + size
         return lines
 
     def close(self) -> None:
-        """Ends every process."""
+        """Kill every process."""
         for node in [*self.members.values(), *self.strays]:
             node.end(signal.SIGKILL)
 
 
 def copy_disk(source: Path, target: Path) -> None:
-    """Copies a data directory of a node that does not run, over whatever was there."""
+    """Replace `target` with a copy of a stopped node's data directory."""
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(source, target)
 

@@ -1,4 +1,4 @@
-"""What a client does while a node is about to be killed: commits of all shapes, all noted."""
+"""The workload that runs while a node is crashed: recorded commits of varied sizes."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ COMMIT_TIMEOUT_S = 1.0
 READ_TIMEOUT_S = 10.0
 
 
-class Script:
-    """One client that lives through many crashes; `history` is all it did and was told."""
+class Workload:
+    """A client whose recorded `history` spans several crashes."""
 
     def __init__(self, commit_timeout_s: float = COMMIT_TIMEOUT_S) -> None:
         self._commit_timeout_s = commit_timeout_s
         self.history: list[history.Operation] = []
         self._written = 0
 
-    def run(self, endpoints: str, transactions: int, goes_on: Callable[[], bool]) -> None:
-        """Commits one after the other as long as `goes_on`, each tried once."""
+    def run(self, endpoints: str, transactions: int, should_continue: Callable[[], bool]) -> None:
+        """Commit sequentially, without retries, while `should_continue()` holds."""
         with Statehouse(endpoints, timeout=self._commit_timeout_s) as client:
             for _ in range(transactions):
-                if not goes_on():
+                if not should_continue():
                     return
                 self._commit(client)
 
@@ -45,8 +45,8 @@ class Script:
             if (number + step) % 5 == 0:
                 tx.delete(AGENT, key)
             else:
-                value = text_of(told := {"n": number, "pad": "." * PADS[number % len(PADS)]})
-                tx.write(AGENT, key, told)
+                value = text_of(payload := {"n": number, "pad": "." * PADS[number % len(PADS)]})
+                tx.write(AGENT, key, payload)
             writes.append(history.Write(f"{AGENT}/{key}", value))
         called_at_ns, outcome = now_ns(), history.OK
         try:
@@ -68,19 +68,21 @@ class Script:
             )
         )
 
-    def judge(self, address: str) -> list[str]:
-        """What the node that serves there tells, against what the client was told."""
+    def evaluate(self, address: str) -> list[str]:
+        """Check the node's event log against the recorded history."""
         with Statehouse(address, timeout=READ_TIMEOUT_S) as client:
             events = [event_of(event) for event in client.replay(AGENT, stale=True)]
         report = check.check_all(self.history, events)
         undecided = [f"undecided: key {key}" for key in report.undecided]
-        return [str(one) for one in report.violations] + undecided
+        return [str(violation) for violation in report.violations] + undecided
 
 
-def judge_disk(data: Path, commit_ts: int) -> list[str]:
-    """What lies on the disk of a stopped node: an unbroken chain, at least so long."""
+def check_disk(data: Path, commit_ts: int) -> list[str]:
+    """Check that a stopped node's hash chain is intact and reaches `commit_ts`."""
     try:
-        holds = verify_chain(data)
+        verified_ts = verify_chain(data)
     except Exception as error:
         return [f"the chain on the disk is broken: {error}"]
-    return [] if holds >= commit_ts else [f"the disk holds {holds} commits of {commit_ts}"]
+    return (
+        [] if verified_ts >= commit_ts else [f"the disk holds {verified_ts} commits of {commit_ts}"]
+    )

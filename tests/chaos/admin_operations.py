@@ -1,35 +1,44 @@
-"""What operators do while clients work: restarts, hand-overs, members that come and go."""
+"""Administrative operations under load: restarts, leadership transfers, membership changes."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from statehouse import Statehouse, StatehouseError
-from tests.chaos.cluster import Cluster, Node, NotReached, copy_disk, lose_disk, restore_disk
+from tests.chaos.cluster import (
+    Cluster,
+    Node,
+    StateNotReachedError,
+    copy_disk,
+    lose_disk,
+    restore_disk,
+)
 from tests.chaos.faults import Fault
-from tests.chaos.faults_of_machines import give_lead
+from tests.chaos.system_faults import transfer_leadership
 
 CHANGE_TIMEOUT_S = 60.0
 SERVES_AGAIN_WITHIN_S = 60.0
 
 
 class Operation(Fault):
-    """Something planned: it lasts as long as it takes."""
+    """A planned operation, which is complete when `inject` returns."""
 
-    def last(self, cluster: Cluster) -> None:
-        """Nothing more is to come."""
+    def hold(self, cluster: Cluster) -> None:
+        """Return immediately."""
 
 
-class HandOver(Operation):
-    kind = "hand-over"
+class LeadershipTransfer(Operation):
+    kind = "leadership transfer"
 
     def inject(self, cluster: Cluster) -> str:
         leader = cluster.wait_leader()
         target = self.other(cluster, leader)
-        give_lead(cluster, target)
+        transfer_leadership(cluster, target)
         return f"{leader.name} to {target.name}"
 
 
 class RollingRestart(Operation):
-    """Every node is stopped and started, one after the other, the next when all serve again."""
+    """Restart the nodes one at a time, waiting for the cluster to recover in between."""
 
     kind = "rolling restart"
 
@@ -43,7 +52,7 @@ class RollingRestart(Operation):
 
 
 class ReplaceMember(Operation):
-    """A node that lost its disk is removed, and a new one under a new name is added for it."""
+    """Remove a node that lost its disk and add a new one under a new name."""
 
     kind = "replace a member"
 
@@ -54,10 +63,10 @@ class ReplaceMember(Operation):
         return f"{node.name} by {replace(cluster, node).name}"
 
 
-class OldCopy(Operation):
-    """A member's disk is copied back from before: it must be refused, and is replaced."""
+class StaleDataDirectory(Operation):
+    """Roll back a member's data directory. The node must be rejected, and is then replaced."""
 
-    kind = "an old copy"
+    kind = "stale data directory"
 
     def inject(self, cluster: Cluster) -> str:
         node = self.victim(cluster)
@@ -66,34 +75,35 @@ class OldCopy(Operation):
         cluster.start(node)
         otherwise = f"{node.name} does not serve again"
         cluster.wait_until(cluster.serving, otherwise, SERVES_AGAIN_WITHIN_S)
-        self._wait_until_heard(cluster, node)
+        self._wait_until_acknowledged(cluster, node)
         cluster.stop(node)
         restore_disk(node, copy)
         cluster.start(node)
-        cluster.wait_ended(node, (1,), SERVES_AGAIN_WITHIN_S)
+        cluster.wait_exited(node, (1,), SERVES_AGAIN_WITHIN_S)
         return f"{node.name} by {replace(cluster, node).name}"
 
-    def _wait_until_heard(self, cluster: Cluster, node: Node) -> None:
-        """Until the leader remembers this start, by an entry that the copy lacks.
+    def _wait_until_acknowledged(self, cluster: Cluster, node: Node) -> None:
+        """Wait until the restarted node has acknowledged an entry that the copy lacks.
 
-        What nobody has heard of may be forgotten.
+        Until then, the rollback loses nothing that was promised and need not be detected.
         """
-        ends: list[int] = []
-        """Of its log; the first is not before the last entry that it acknowledged when it ran
-        before."""
+        last_indexes: list[int] = []
+        """The node's last log index at each poll; the first covers its previous run."""
 
-        def is_heard() -> bool:
+        def has_acknowledged() -> bool:
             started, status = cluster.status(node), cluster.status(cluster.wait_leader())
             if started is None or status is None:
                 return False
-            ends.append(started.log_last_index)
-            return any(m.name == node.name and m.match_index > ends[0] for m in status.members)
+            last_indexes.append(started.log_last_index)
+            return any(
+                m.name == node.name and m.match_index > last_indexes[0] for m in status.members
+            )
 
-        cluster.wait_until(is_heard, "nobody writes", SERVES_AGAIN_WITHIN_S)
+        cluster.wait_until(has_acknowledged, "no new entry was acknowledged", SERVES_AGAIN_WITHIN_S)
 
 
 class GrowAndShrink(Operation):
-    """A member is added first, then another, perhaps the leader, is removed while it runs."""
+    """Add a member, then remove another, possibly the leader, while it is running."""
 
     kind = "grow and shrink"
 
@@ -103,14 +113,14 @@ class GrowAndShrink(Operation):
         add(cluster, spare)
         node = self.victim(cluster)
         remove(cluster, node)
-        cluster.forget(node)
-        return f"{spare.name} came, {node.name} went"
+        cluster.mark_removed(node)
+        return f"{spare.name} added, {node.name} removed"
 
 
 def replace(cluster: Cluster, node: Node) -> Node:
-    """Removes a member that does not run and adds a new one for it."""
+    """Remove a stopped member and add a new one."""
     remove(cluster, node)
-    cluster.forget(node)
+    cluster.mark_removed(node)
     spare = cluster.spare()
     cluster.start(spare)
     add(cluster, spare)
@@ -118,46 +128,48 @@ def replace(cluster: Cluster, node: Node) -> Node:
 
 
 def add(cluster: Cluster, node: Node) -> None:
-    """Adds a node that waits; asks again until the cluster says that it votes."""
-    otherwise = f"{node.name} does not answer"
+    """Add a joining node, retrying until it is a voter."""
+    otherwise = f"{node.name} does not respond"
     cluster.wait_until(lambda: cluster.status(node) is not None, otherwise, CHANGE_TIMEOUT_S)
 
-    def ask(client: Statehouse) -> None:
+    def change(client: Statehouse) -> None:
         for _ in client.cluster.add_member(node.peer_address):
             pass
 
     cluster.wait_until(
-        lambda: _changed(cluster, node, ask, wanted=True),
+        lambda: _changed(cluster, node, change, should_vote=True),
         f"{node.name} was not added",
         CHANGE_TIMEOUT_S,
     )
 
 
 def remove(cluster: Cluster, node: Node) -> None:
-    """Removes a member; asks again until the cluster says that it is none."""
+    """Remove a member, retrying until it is no longer a voter."""
     cluster.wait_until(
-        lambda: _changed(cluster, node, lambda c: c.cluster.remove_member(node.name), wanted=False),
+        lambda: _changed(cluster, node, lambda c: c.cluster.remove_member(node.name), should_vote=False),
         f"{node.name} was not removed",
         CHANGE_TIMEOUT_S,
     )
 
 
-def _changed(cluster: Cluster, node: Node, ask: object, *, wanted: bool) -> bool:
-    if _is_voter(cluster, node) == wanted:
+def _changed(
+    cluster: Cluster, node: Node, change: Callable[[Statehouse], object], *, should_vote: bool
+) -> bool:
+    if _is_voter(cluster, node) == should_vote:
         return True
     others = ",".join(other.client_address for other in cluster.members if other is not node)
     with Statehouse(others, timeout=15.0) as client:
         try:
-            ask(client)  # type: ignore[operator]  # one of the two above
+            change(client)
         except StatehouseError:
             return False
-    return _is_voter(cluster, node) == wanted
+    return _is_voter(cluster, node) == should_vote
 
 
 def _is_voter(cluster: Cluster, node: Node) -> bool:
     try:
         status = cluster.status(cluster.wait_leader())
-    except NotReached:
+    except StateNotReachedError:
         return False
-    told = () if status is None else status.members
-    return any(member.name == node.name and member.voter for member in told)
+    members = () if status is None else status.members
+    return any(member.name == node.name and member.voter for member in members)

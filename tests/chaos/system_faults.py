@@ -1,4 +1,4 @@
-"""The faults of disks and clocks: full, failing and slow disks, wrong wall clocks."""
+"""Disk and clock faults: full, failing and slow disks, and clock skew."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ SYNCS = ("fdatasync", "fsync")
 
 
 class FullDisk(Fault):
-    """A node whose disk takes not one byte more stops itself, or refuses writes; it keeps its word.
+    """A node with a completely full disk must stop or reject writes, without losing data.
 
-    Only nodes on a small disk of their own can be struck.
+    Applies only to nodes that have a small disk.
     """
 
     kind = "full disk"
@@ -34,54 +34,54 @@ class FullDisk(Fault):
             return ""
         self._node = small[self._pick % len(small)]
         if self.at_leader:
-            give_lead(cluster, self._node)
-        self._node.may_end = True
+            transfer_leadership(cluster, self._node)
+        self._node.may_exit = True
         self._fill(self._node.data / "filler")
         return self._node.name
 
     def heal(self, cluster: Cluster) -> None:
         node = self._node
         (node.data / "filler").unlink()
-        # It may have met the full disk just now, and be about to end.
+        # The node may have just hit the full disk and be about to exit.
         cluster.wait_until(
             lambda: not node.runs or cluster.status(node) is not None,
-            f"{node.name} neither answers nor ends",
+            f"{node.name} neither responds nor exits",
             START_TIMEOUT_S,
         )
-        node.may_end = False
+        node.may_exit = False
         if not node.runs:
-            cluster.wait_ended(node, (EXIT_FAULT,), 0)
+            cluster.wait_exited(node, (EXIT_FAULT,), 0)
             cluster.start(node)
 
     def _fill(self, filler: Path) -> None:
-        """Takes all room but what is to be left, while the node goes on writing."""
+        """Allocate all free space except `leaves_bytes`, while the node keeps writing."""
         disk = os.statvfs(filler.parent)
-        wanted = disk.f_bavail * disk.f_frsize - self.leaves_bytes
-        taken, step = 0, wanted
+        target_bytes = disk.f_bavail * disk.f_frsize - self.leaves_bytes
+        allocated, step = 0, target_bytes
         descriptor = os.open(filler, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            while step >= disk.f_frsize and taken < wanted:
+            while step >= disk.f_frsize and allocated < target_bytes:
                 try:
-                    os.posix_fallocate(descriptor, taken, step)
+                    os.posix_fallocate(descriptor, allocated, step)
                 except OSError as error:
                     if error.errno != errno.ENOSPC:
                         raise
                     step //= 2
                 else:
-                    taken += step
+                    allocated += step
         finally:
             os.close(descriptor)
 
 
 class LowDisk(FullDisk):
-    """Less room than the reserve: a leader refuses writes in words, and reads go on."""
+    """Free space below the reserve: the leader rejects writes and keeps serving reads."""
 
     kind = "low disk"
     leaves_bytes = 24 * 1024 * 1024
 
 
 class SyncFails(Fault):
-    """From one moment on no sync succeeds: the node must stop itself, and not try again."""
+    """Every fsync fails. The node must stop instead of retrying."""
 
     kind = "sync fails"
 
@@ -91,8 +91,8 @@ class SyncFails(Fault):
         self._tracer = _trace(self._node, injections)
         return self._node.name
 
-    def last(self, cluster: Cluster) -> None:
-        cluster.wait_ended(self._node, (EXIT_FAULT,), STOPS_ITSELF_WITHIN_S)
+    def hold(self, cluster: Cluster) -> None:
+        cluster.wait_exited(self._node, (EXIT_FAULT,), STOPS_ITSELF_WITHIN_S)
         self._tracer.wait()
 
     def heal(self, cluster: Cluster) -> None:
@@ -102,15 +102,15 @@ class SyncFails(Fault):
 class SlowDisk(Fault):
     kind = "slow disk"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._delay_us = draw.choice([5_000, 40_000, 150_000])
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._delay_us = rng.choice([5_000, 40_000, 150_000])
 
     def inject(self, cluster: Cluster) -> str:
         node = self.victim(cluster)
         injections = [f"inject={call}:delay_exit={self._delay_us}" for call in SYNCS]
         self._tracer = _trace(node, injections)
-        return f"{node.name}, {self._delay_us // 1000} ms a sync"
+        return f"{node.name}, {self._delay_us // 1000} ms per fsync"
 
     def heal(self, cluster: Cluster) -> None:
         self._tracer.send_signal(signal.SIGINT)
@@ -118,13 +118,13 @@ class SlowDisk(Fault):
 
 
 class ClockJump(Fault):
-    """The leader's wall clock jumps, also backwards: commit times never go back."""
+    """The leader's wall clock jumps forwards or backwards; commit times must not decrease."""
 
     kind = "clock jump"
 
-    def __init__(self, draw: random.Random) -> None:
-        super().__init__(draw)
-        self._offset_s = draw.choice([-3600, -600, -30, 30, 600, 3600])
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._offset_s = rng.choice([-3600, -600, -30, 30, 600, 3600])
 
     def inject(self, cluster: Cluster) -> str:
         self._node = cluster.wait_leader()
@@ -135,8 +135,8 @@ class ClockJump(Fault):
         set_clock(self._node, 0)
 
 
-def give_lead(cluster: Cluster, node: Node) -> None:
-    """Asks, as an operator would, that this node leads; whether it does is not certain."""
+def transfer_leadership(cluster: Cluster, node: Node) -> None:
+    """Try to transfer leadership to the node; failures are ignored."""
     with Statehouse(cluster.endpoints, timeout=5.0) as client:
         try:
             if cluster.wait_leader() is not node:
@@ -146,10 +146,10 @@ def give_lead(cluster: Cluster, node: Node) -> None:
 
 
 def _trace(node: Node, injections: list[str]) -> subprocess.Popen[bytes]:
-    """Puts the injections into a running node; returns once every thread has them."""
+    """Attach strace with these fault injections and wait until it is attached."""
     if node.process is None:
-        raise RuntimeError(f"{node.name} does not run")
-    options = [word for injection in injections for word in ("-e", injection)]
+        raise RuntimeError(f"{node.name} is not running")
+    options = [argument for injection in injections for argument in ("-e", injection)]
     traced = ["-f", "-qq", "-o", os.devnull, "-e", f"trace={','.join(SYNCS)}"]
     tracer = subprocess.Popen(
         ["strace", *traced, *options, "-p", str(node.process.pid)],

@@ -1,10 +1,10 @@
-"""Leads a cluster through its life, step by step, while clients write.
+"""Applies a random sequence of administrative steps to a cluster under write load.
 
-    python -m tests.life.walk --minutes 10 [--seed S] [--folder DIR]
+    python -m tests.administration.walk --minutes 10 [--seed S] [--directory DIR]
 
-After each step all members serve, know the same members and are level; at the end nothing that was
-acknowledged is lost, and nobody was removed but by the operator. The seed repeats the order of the
-steps. Exit code 1, and the folder stays: something was found.
+After each step, all members must serve, agree on the membership and catch up. At the end, no
+acknowledged write may be lost. The seed determines the sequence. On failure, exits with 1 and keeps
+the directory.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from pathlib import Path
 from random import Random
 
 from statehouse import Statehouse
+from tests.administration import steps
+from tests.administration.site import Site
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
-from tests.life import steps
-from tests.life.site import Site
 
 Step = Callable[[Site, Random], None]
 
@@ -32,12 +32,12 @@ WRITERS = 2
 WRITES_WITHIN_S = 30.0
 
 
-def live(folder: Path, walk: Iterator[Step], draw: Random) -> list[str]:
-    """Founds a cluster of three and takes each step of the walk; returns what was done."""
+def run_steps(folder: Path, walk: Iterator[Step], rng: Random) -> list[str]:
+    """Bootstrap three nodes, apply the steps, and return their names."""
     done: list[str] = []
     site = Site(folder)
     try:
-        site.found(3)
+        site.bootstrap(3)
         with Statehouse(site.endpoints, timeout=60) as client:
             writers = Writers(client, WRITERS, pause_s=0.1)
             writers.start()
@@ -45,12 +45,12 @@ def live(folder: Path, walk: Iterator[Step], draw: Random) -> list[str]:
                 for step in walk:
                     done.append(step.__name__)
                     before = writers.acknowledged_count
-                    step(site, draw)
+                    step(site, rng)
                     site.settle()
                     eventually(
                         lambda before=before: writers.acknowledged_count > before,
                         timeout_s=WRITES_WITHIN_S,
-                        what="a write of a client that was there from the beginning",
+                        what="a write by the long-lived client",
                     )
             except BaseException as error:
                 error.add_note(f"after {', '.join(done)}")
@@ -63,11 +63,11 @@ def live(folder: Path, walk: Iterator[Step], draw: Random) -> list[str]:
     return done
 
 
-def at_random(draw: Random, until_s: float) -> Iterator[Step]:
-    """Changes of members and trouble in turn, as long as there is time."""
+def at_random(rng: Random, until_s: float) -> Iterator[Step]:
+    """Yield random membership changes and disruptions until the deadline."""
     while time.monotonic() < until_s:
-        yield draw.choice(steps.MORE_CHANGES)
-        yield draw.choice((*steps.MORE_CHANGES, *steps.TROUBLE))
+        yield rng.choice(steps.MORE_CHANGES)
+        yield rng.choice((*steps.MORE_CHANGES, *steps.DISRUPTIONS))
 
 
 def main() -> int:
@@ -76,17 +76,17 @@ def main() -> int:
     )
     parser.add_argument("--minutes", type=float, default=2.0)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--folder", type=Path)
+    parser.add_argument("--directory", type=Path)
     arguments = parser.parse_args()
-    folder = arguments.folder or Path(tempfile.mkdtemp(prefix="statehouse-life-"))
+    folder = arguments.directory or Path(tempfile.mkdtemp(prefix="statehouse-administration-"))
     folder.mkdir(parents=True, exist_ok=True)
     until_s = time.monotonic() + arguments.minutes * 60
-    draw = random.Random(arguments.seed)
+    rng = random.Random(arguments.seed)
     print(f"seed {arguments.seed}, in {folder}", flush=True)
-    done = live(folder, at_random(random.Random(arguments.seed), until_s), draw)
+    done = run_steps(folder, at_random(random.Random(arguments.seed), until_s), rng)
     (folder / "report.json").write_text(json.dumps({"steps": len(done)}))
     print(f"{len(done)} steps: {', '.join(done)}")
-    if arguments.folder is None:
+    if arguments.directory is None:
         shutil.rmtree(folder)
     return 0
 

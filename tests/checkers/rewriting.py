@@ -1,0 +1,105 @@
+"""Rewrites a history to match a modified log.
+
+A forger changes one thing in the log and keeps all responses consistent with that change. This
+resembles a real bug, and is harder to detect than a single wrong response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from tests.checkers.history import OK, Commit, Event, Get, Operation, Read, Replay, Scan, Write
+from tests.checkers.traffic import Recorded, Store
+
+Sent = tuple[str, tuple[Write, ...]]
+"""The txn_id and writes of a logged commit."""
+
+
+def sent(events: Sequence[Event]) -> list[Sent]:
+    return [
+        (event.txn_id, tuple(Write(write.key, write.value) for write in event.writes))
+        for event in events
+    ]
+
+
+def store_of(log: Sequence[Sent]) -> Store:
+    store = Store()
+    for txn_id, writes in log:
+        store.commit(txn_id, writes)
+    return store
+
+
+def with_response(store: Store, op: Read) -> Read:
+    """Return the read with the store's response at its served_at."""
+    if isinstance(op, Replay):
+        return replace(op, events=store.replay(op.after, op.served_at, op.prefix))
+    point = op.served_at if op.at is None else op.at
+    if isinstance(op, Get):
+        return replace(op, rows=tuple(store.get(key, point) for key in op.keys))
+    return replace(op, rows=store.scan(op.prefix, point))
+
+
+def rewritten_for(run: Recorded, log: Sequence[Sent], moved: Callable[[int], int]) -> Recorded:
+    """Replay the same calls against another log; `moved` maps each old commit_ts to its new one.
+
+    Commits that are not in the new log keep their responses.
+    """
+    store = store_of(log)
+    logged = {event.txn_id: event for event in reversed(store.events)}
+    history: list[Operation] = []
+    for op in run.history:
+        if isinstance(op, Commit):
+            event = logged.get(op.txn_id)
+            if op.outcome == OK and event is not None:
+                logged_versions = [write.version for write in event.writes]
+                # Writes that are missing from the log keep their original versions.
+                versions = (*logged_versions, *op.versions[len(logged_versions) :])
+                op = replace(op, commit_ts=event.commit_ts, versions=versions)
+        elif op.outcome == OK:
+            op = with_response(store, _moved(op, moved))
+        history.append(op)
+    return Recorded(history, store.events)
+
+
+def _moved(op: Read, moved: Callable[[int], int]) -> Read:
+    served_at = moved(op.served_at)
+    if isinstance(op, Replay):
+        return replace(op, served_at=served_at, after=moved(op.after))
+    if isinstance(op, Get | Scan) and op.at is not None:
+        return replace(op, served_at=served_at, at=moved(op.at))
+    return replace(op, served_at=served_at)
+
+
+def renumbered(run: Recorded, moved: Callable[[int], int]) -> Recorded:
+    """Return the run with every commit_ts mapped through `moved`."""
+
+    def event_of(event: Event) -> Event:
+        return replace(event, commit_ts=moved(event.commit_ts))
+
+    history: list[Operation] = []
+    for op in run.history:
+        if isinstance(op, Commit):
+            preconditions = tuple(
+                replace(condition, number=moved(condition.number))
+                if condition.expectation == "unchanged_since"
+                else condition
+                for condition in op.preconditions
+            )
+            commit_ts = moved(op.commit_ts) if op.outcome == OK else 0
+            history.append(replace(op, commit_ts=commit_ts, preconditions=preconditions))
+            continue
+        op = _moved(op, moved)
+        if isinstance(op, Replay):
+            op = replace(op, events=tuple(map(event_of, op.events)))
+        else:
+            rows = (replace(row, commit_ts=moved(row.commit_ts or 0)) for row in op.rows)
+            op = replace(op, rows=tuple(rows))
+        history.append(op)
+    return Recorded(history, [event_of(event) for event in run.events])
+
+
+def swapped(run: Recorded, old: Operation, new: Operation) -> Recorded:
+    """Return the run with one operation replaced."""
+    return Recorded([new if op is old else op for op in run.history], run.events)
