@@ -1,4 +1,8 @@
-"""Exports the Python client of Statehouse; a name is loaded when it is first used."""
+"""The Python client for Statehouse.
+
+Start with `Statehouse`, or `AsyncStatehouse` for asyncio. Names are imported on first use, which
+keeps the command line and the pytest plugin fast to start.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +11,113 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from statehouse._async.as_of import AsyncAsOf
+    from statehouse._async.auth import AsyncAuth
     from statehouse._async.client import AsyncStatehouse
+    from statehouse._async.cluster import AsyncCluster
     from statehouse._async.leases import AsyncClaim, AsyncLease
     from statehouse._async.queue import AsyncQueue, AsyncTask
     from statehouse._async.subscription import AsyncSubscription
     from statehouse._async.transaction import AsyncTransaction
     from statehouse._sync.as_of import AsOf
+    from statehouse._sync.auth import Auth
     from statehouse._sync.client import Statehouse
+    from statehouse._sync.cluster import Cluster
     from statehouse._sync.leases import Claim, Lease
     from statehouse._sync.queue import Queue, Task
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
-    from statehouse.errors import *
-    from statehouse.models.cluster import *
-    from statehouse.models.diff import *
-    from statehouse.models.effects import *
-    from statehouse.models.events import *
-    from statehouse.models.explanation import *
-    from statehouse.models.history import *
-    from statehouse.models.leases import *
-    from statehouse.models.merge import *
-    from statehouse.models.proofs import *
-    from statehouse.models.state import *
+    from statehouse._verify import check_events
+    from statehouse.errors import (
+        AgentExistsError,
+        AgentNotFoundError,
+        Conflict,
+        ConflictError,
+        ConnectionError,
+        CursorMovedError,
+        DeadlineExceededError,
+        EffectError,
+        EffectFailedError,
+        EffectUnknownError,
+        ForkedProcessError,
+        HistoryReplacedError,
+        HistoryRewrittenError,
+        InvalidRequestError,
+        InvalidValueError,
+        LabelNotFoundError,
+        LeaseHeldError,
+        LeaseLostError,
+        ManagedKeyError,
+        MembershipError,
+        MergeConflict,
+        MergeConflictError,
+        MixedClustersError,
+        NoLeaderError,
+        NotAnIntegerError,
+        NotAuthenticatedError,
+        NotFoundError,
+        OutcomeUnknownError,
+        OverloadedError,
+        PermissionDeniedError,
+        PointOutOfRangeError,
+        ProtocolError,
+        ServerError,
+        StaleOwnerError,
+        StatehouseError,
+        StorageFullError,
+        TooLargeError,
+        TransactionAbortedError,
+        TransactionError,
+        TransactionExpiredError,
+        TransactionFinishedError,
+        TrimmedError,
+        UnavailableError,
+        UnrelatedAgentsError,
+        UpgradeNeededError,
+    )
+    from statehouse.models.activity import (
+        Activity,
+        RecentAgent,
+        RecentAgents,
+        RecentRun,
+        RecentRuns,
+    )
+    from statehouse.models.auth import Access, AccessCheck, AccessToken, Grant, Quota, Role, User
+    from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus
+    from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, json_diff
+    from statehouse.models.effects import Effect, EffectContext
+    from statehouse.models.events import (
+        Metadata,
+        Operation,
+        Progress,
+        Proof,
+        Read,
+        ReadRange,
+        ReplayEvent,
+        replay_state,
+    )
+    from statehouse.models.explanation import ExplainedCommit, Explanation
+    from statehouse.models.history import (
+        Cursor,
+        FieldBlame,
+        ForkPoint,
+        Head,
+        KeyBlame,
+        KeyVersion,
+        Label,
+        Lineage,
+        Verification,
+        VerificationResult,
+    )
+    from statehouse.models.leases import LeaseHolder, LeaseToken
+    from statehouse.models.merge import Merge, MergedKey
+    from statehouse.models.retention import (
+        ErasureStatus,
+        RemainingCopy,
+        RetentionPreview,
+        RetentionRule,
+    )
+    from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
+    from statehouse.values import Preview
 
 __version__ = "0.2.0"
 
@@ -43,14 +132,18 @@ __all__ = [
     "AgentNotFoundError",
     "AsOf",
     "AsyncAsOf",
+    "AsyncAuth",
     "AsyncClaim",
+    "AsyncCluster",
     "AsyncLease",
     "AsyncQueue",
     "AsyncStatehouse",
     "AsyncSubscription",
     "AsyncTask",
     "AsyncTransaction",
+    "Auth",
     "Claim",
+    "Cluster",
     "Conflict",
     "ConflictError",
     "ConnectionError",
@@ -155,27 +248,39 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    # Those that others need come first, so that looking through them loads next to nothing more.
+    # Cheapest first: a lookup imports every module up to the one that has the name.
     _MODULES = (
         "errors",
+        "values",
         "models.state",
-        "models.events",
-        "models.diff",
-        "models.history",
-        "models.merge",
-        "models.explanation",
-        "models.proofs",
-        "models.cluster",
         "models.leases",
+        "models.activity",
+        "models.history",
+        "models.auth",
+        "models.cluster",
+        "models.explanation",
+        "models.diff",
         "models.effects",
+        "models.merge",
+        "models.retention",
+        "models.events",
+        "_verify",
+        "_sync.as_of",
+        "_sync.auth",
         "_sync.client",
+        "_sync.cluster",
         "_sync.leases",
         "_sync.queue",
         "_sync.subscription",
+        "_sync.transaction",
+        "_async.as_of",
+        "_async.auth",
         "_async.client",
+        "_async.cluster",
         "_async.leases",
         "_async.queue",
         "_async.subscription",
+        "_async.transaction",
     )
 
     def __getattr__(name: str) -> object:

@@ -84,7 +84,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         admin.auth.revoke_certificate(certificates.serial_of(file.read_bytes()))
         eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
-        assert len(admin.auth.describe().banned) == 2
+        assert len(admin.auth.describe().revoked_serials) == 2
         admin.auth.unrevoke_certificate(certificates.serial_of(file.read_bytes()))
         eventually(lambda: not disconnected())
         # The serial number of an old certificate may be unknown.
@@ -137,8 +137,8 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
             with secure.client("carl") as carl:
                 assert carl.get("scout", "stolen") == 1
         (revocation,) = [
-            entry for entry in admin.auth.describe().banned_earlier if entry.owner == "user/carl"
+            entry for entry in admin.auth.describe().revoked_owners if entry.owner == "user/carl"
         ]
         assert str(revocation).startswith("certificates of user/carl from before 20")
         admin.auth.unrevoke_certificates_before("user/carl")
-        assert "user/carl" not in [entry.owner for entry in admin.auth.describe().banned_earlier]
+        assert "user/carl" not in [entry.owner for entry in admin.auth.describe().revoked_owners]

@@ -6,7 +6,7 @@ import time
 from random import Random
 
 import pytest
-from statehouse.models import merge_steps
+from statehouse._merge import steps as merge_steps
 from statehouse_server.core.model import Submission
 
 from statehouse import AsyncStatehouse, TrimmedError, UnrelatedAgentsError

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import formatting
 from statehouse._async.retention import AsyncRetention
 from statehouse._calls import history, reads, replay
 from statehouse._wire import commits, requests
 from statehouse.errors import InvalidRequestError
-from statehouse.models.history import Activity, RecentAgents, RecentRuns
+from statehouse.models.activity import Activity, RecentAgents, RecentRuns
+from statehouse.models.events import format_event_pretty, format_event_verbose
 from statehouse.models.state import Snapshot, StateResult
 
 if TYPE_CHECKING:
@@ -354,7 +354,7 @@ class AsyncReads(AsyncRetention):
         follow: bool = False,
     ) -> AsyncIterator[str]:
         """The same history as readable text, one string for each operation."""
-        lines = formatting.format_event_verbose if verbose else formatting.format_event_pretty
+        lines = format_event_verbose if verbose else format_event_pretty
         async for event in self.replay(
             agent_id, start_ts, end_ts, namespace, limit=limit, last=last, follow=follow
         ):

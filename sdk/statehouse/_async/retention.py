@@ -10,7 +10,8 @@ from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
 from statehouse_proto.v2.state_pb2 import ScanRequest
 
 from statehouse._async.time_travel import AsyncTimeTravel
-from statehouse._calls import erasure, marks, reads
+from statehouse._calls import erasure, reads, retention
+from statehouse._calls.transaction import committed
 from statehouse._wire import requests
 from statehouse._wire.requests import (
     checked_name,
@@ -31,9 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
 
-    from statehouse.models.cluster import ErasureStatus
     from statehouse.models.events import MetadataFields
-    from statehouse.models.history import RetentionPreview, RetentionRule
+    from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
     from statehouse.models.state import StateResult
 
 _KEEP_FOR_US_MAX: Final = 10**18
@@ -85,7 +85,7 @@ class AsyncRetention(AsyncTimeTravel):
     ) -> list[RetentionRule]:
         """The rules of the namespace."""
         request = self._request(wire.ListRulesRequest, namespace, stale=stale)
-        return await self._session.run(marks.rules, request)
+        return await self._session.run(retention.rules, request)
 
     async def preview_retention(
         self,
@@ -99,7 +99,7 @@ class AsyncRetention(AsyncTimeTravel):
         """What the namespace would lose if it had this rule, and what marks would save."""
         rule = RuleMessage(**_rule(agents, keys, versions, max_age).to_dict())
         request = self._request(wire.PreviewRuleRequest, namespace, rule=rule)
-        return await self._session.run(marks.preview_rule, request)
+        return await self._session.run(retention.preview_rule, request)
 
     async def remove_agent(
         self, agent_id: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
@@ -110,7 +110,7 @@ class AsyncRetention(AsyncTimeTravel):
         condition from before holds then. Raises AgentNotFoundError.
         """
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(marks.remove_agent, tx, agent_id)
+        return await self._session.run(retention.remove_agent, tx, agent_id)
 
     async def erase(
         self,
@@ -207,7 +207,7 @@ class AsyncRetention(AsyncTimeTravel):
         tx = self._transaction(namespace, metadata)
         tx._mark("", rule)
         what = "the rule of retention"
-        return await self._session.run(marks.committed, tx, what, "set it again: that does no harm")
+        return await self._session.run(committed, tx, what, "set it again: that does no harm")
 
 
 def _rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:

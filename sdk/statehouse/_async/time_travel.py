@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse._async.subscription import AsyncSubscription
-from statehouse._calls import history, marks, merging, reads, replay
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls import forks, history, labels, merging, reads, replay, subscription
+from statehouse._calls.transaction import BaseTransaction
+from statehouse._merge.three_way import Choices
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError
 from statehouse.models import merge
@@ -80,7 +81,7 @@ class AsyncTimeTravel:
         or a time are refused. Raises AgentNotFoundError for an agent that was never written to.
         """
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(marks.set_label, tx, agent_id, name, at)
+        return await self._session.run(labels.set_label, tx, agent_id, name, at)
 
     async def list_labels(
         self, agent_id: str, *, namespace: str | None = None, stale: bool = False
@@ -99,7 +100,7 @@ class AsyncTimeTravel:
     ) -> int:
         """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(marks.delete_label, tx, agent_id, name)
+        return await self._session.run(labels.delete_label, tx, agent_id, name)
 
     # -- What was, when, and why ----------------------------------------------------------------
 
@@ -224,7 +225,7 @@ class AsyncTimeTravel:
         Copies nothing and does not change the parent. Raises AgentExistsError, AgentNotFoundError.
         """
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(marks.fork, tx, agent_id, new_agent_id, at)
+        return await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
 
     async def lineage(
         self, agent_id: str, *, namespace: str | None = None, stale: bool = False
@@ -265,7 +266,7 @@ class AsyncTimeTravel:
             self._namespace(namespace),
             source,
             target,
-            merge.Choices(strategy, resolve),
+            Choices(strategy, resolve),
             requests.metadata(**metadata),
             dry_run,
             prefix,
@@ -351,7 +352,7 @@ class AsyncTimeTravel:
     ) -> int:
         """Deletes a cursor; returns the commit_ts of the deletion. Raises NotFoundError."""
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(marks.delete_cursor, tx, name)
+        return await self._session.run(subscription.delete_cursor, tx, name)
 
     # -- Proofs ---------------------------------------------------------------------------------
 
@@ -393,8 +394,8 @@ class AsyncTimeTravel:
             return self.namespace
         return requests.checked_name(namespace, "namespace")
 
-    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> TransactionBuffer:
-        return TransactionBuffer(self._namespace(namespace), None, requests.metadata(**metadata))
+    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> BaseTransaction:
+        return BaseTransaction(self._namespace(namespace), None, requests.metadata(**metadata))
 
     def _request(
         self, kind: Callable[..., Request], namespace: str | None, **fields: Any

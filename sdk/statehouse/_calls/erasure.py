@@ -10,11 +10,10 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse import errors
 from statehouse._calls import cluster
 from statehouse._calls.erasure_progress import wait_until_cleared
-from statehouse._calls.marks import committed
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._wire import requests
-from statehouse.models.cluster import ErasureStatus, RemainingCopy
 from statehouse.models.events import RemovalChange
+from statehouse.models.retention import ErasureStatus, RemainingCopy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -163,7 +162,7 @@ async def _erase_fork(
 
 async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
     agent_id, removes = request.agent_id, request.remove and not own.removed
-    tx = TransactionBuffer(request.namespace, None, request.metadata)
+    tx = BaseTransaction(request.namespace, None, request.metadata)
     tx._mark(agent_id, request.what)
     if removes:
         tx._mark(agent_id, RemovalChange())

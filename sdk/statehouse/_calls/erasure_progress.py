@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from statehouse._calls import cluster
 from statehouse.errors import StatehouseError
-from statehouse.models.cluster import ErasureStatus
+from statehouse.models.retention import ErasureStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

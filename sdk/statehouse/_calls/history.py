@@ -15,10 +15,11 @@ from statehouse._calls import cluster, reads
 from statehouse._session.session import is_stale, method_of
 from statehouse._transport import status_codes
 from statehouse._transport.failure import FailedAttempt
+from statehouse._verify import Chain
 from statehouse._wire import decode, requests
 from statehouse.errors import HistoryReplacedError, HistoryRewrittenError, TrimmedError
-from statehouse.models.history import Head, RecentAgents, RecentRuns, Verification
-from statehouse.models.proofs import Chain
+from statehouse.models.activity import RecentAgents, RecentRuns
+from statehouse.models.history import Head, Verification
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
-from statehouse._calls.marks import committed
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import commits
@@ -41,7 +40,7 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
     lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
-        tx = TransactionBuffer(lease.namespace, None, None)
+        tx = BaseTransaction(lease.namespace, None, None)
         tx._mark(lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6)))
         try:
             advice = "wait until it ends by itself"
@@ -97,7 +96,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     if not token or lease.commit_ts != token:
         return None  # given back meanwhile
     sent_s = time.monotonic()
-    tx = TransactionBuffer(lease.namespace, None, None)
+    tx = BaseTransaction(lease.namespace, None, None)
     tx._operations.append(commits.renewal(lease, token))
     try:
         await committed(session, tx, f"renewing {lease}", "renew it again")
@@ -135,7 +134,7 @@ async def give_back(session: Session, lease: HeldLease) -> None:
     """Ends a lease. One that cannot be given back now ends by itself."""
     if not lease.commit_ts:
         lease.check()
-    tx = TransactionBuffer(lease.namespace, None, None)
+    tx = BaseTransaction(lease.namespace, None, None)
     try:
         tx._require(commits.expects_lease(lease))
         tx._mark(lease.agent_id, LeaseChange(lease.name, "", 0))
@@ -148,14 +147,14 @@ async def give_back(session: Session, lease: HeldLease) -> None:
     lease.end()
 
 
-async def _give_back_unused(session: Session, lease: HeldLease, tx: TransactionBuffer) -> None:
+async def _give_back_unused(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
     """Ends a lease whose holder left while it was taken; else it would last for its ttl."""
     with suppress(errors.StatehouseError):
         lease.begin(await tx._commit(session), time.monotonic())
         await give_back(session, lease)
 
 
-async def end(session: Session, tx: TransactionBuffer, agent_id: str, name: str) -> int:
+async def end(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
     """Ends a lease, whoever holds it; returns the commit_ts."""
     tx._mark(agent_id, LeaseChange(name, "", 0))
     what = f"the end of lease {name!r}" if name else f"the end of the claim of {agent_id!r}"

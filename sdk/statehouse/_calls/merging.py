@@ -12,13 +12,8 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._calls import history, reads, replay
-from statehouse._calls.marks import committed
-from statehouse._calls.transaction import TransactionBuffer
-from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
-from statehouse._wire import requests
-from statehouse.limits import GET_MANY_KEYS_MAX
-from statehouse.managed import check_unmanaged
-from statehouse.models.ancestry import (
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._merge.ancestry import (
     Ancestry,
     KeyRange,
     Part,
@@ -27,20 +22,26 @@ from statehouse.models.ancestry import (
     newest_first,
     uniform_ranges,
 )
+from statehouse._merge.steps import merge_steps
+from statehouse._merge.three_way import KeyValues, merge
+from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._wire import requests
+from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.managed import check_unmanaged
 from statehouse.models.diff import ABSENT, value_or_absent
 from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
-from statehouse.models.merge import KeyValues, Merge, merge
-from statehouse.models.merge_steps import merge_steps
+from statehouse.models.merge import Merge
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import timedelta
 
+    from statehouse._merge.steps import MergeStep
+    from statehouse._merge.three_way import Choices, Outcome
     from statehouse._session.session import Session
     from statehouse.models.diff import Diff
-    from statehouse.models.merge import Choices, MergedKey, Outcome
-    from statehouse.models.merge_steps import MergeStep
+    from statehouse.models.merge import MergedKey
     from statehouse.models.state import At
 
 
@@ -336,7 +337,7 @@ class _Merging:
     async def _commit(self, step: MergeStep, base: State, source: State, now: int) -> None:
         request, versions = self._request, self._label_versions
         metadata = _metadata(request.metadata, base, source)
-        tx = TransactionBuffer(request.namespace, None, metadata)
+        tx = BaseTransaction(request.namespace, None, metadata)
         ttls = await self._ttls(step, source)
         for merged in step.written:
             if merged.value is ABSENT:

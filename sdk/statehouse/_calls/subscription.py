@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import AsyncGenerator, Iterable
+from typing import Any, Self
 
 from statehouse import errors
 from statehouse._calls import history, replay
-from statehouse._calls.marks import committed
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
 from statehouse._wire import requests
-from statehouse.models.events import CursorChange, ReplayEvent
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable
-
-    from statehouse._session.session import Session
+from statehouse.models.events import (
+    CursorChange,
+    ReplayEvent,
+)
 
 
 class SubscriptionReader:
     """The part of a subscription that both clients share: its cursor, as this reader knows it."""
 
-    _last_move: TransactionBuffer | None = None
+    _last_move: BaseTransaction | None = None
 
     def __init__(self, namespace: str, name: str, agent_id: str, prefix: str) -> None:
         self.namespace = namespace
@@ -91,12 +90,12 @@ class SubscriptionReader:
         return self.position
 
     async def _move(self, session: Session, position: int, version: int) -> None:
-        tx = TransactionBuffer(self.namespace, None, None)
+        tx = BaseTransaction(self.namespace, None, None)
         self.version = version
         tx._acknowledge(self, self.mark_at(position))
         await self._send(session, tx)
 
-    async def _send(self, session: Session, tx: TransactionBuffer) -> None:
+    async def _send(self, session: Session, tx: BaseTransaction) -> None:
         self._last_move = tx
         what = f"the move of cursor {self.name!r}"
         await committed(session, tx, what, "acknowledge again to learn it")
@@ -114,3 +113,14 @@ class SubscriptionReader:
                 f"cursor {self.name!r} follows agent {agent_id!r}, prefix {prefix!r}, not agent"
                 f" {self.agent_id!r}, prefix {self.prefix!r}; take another name, or delete it"
             )
+
+
+async def delete_cursor(session: Session, tx: BaseTransaction, name: str) -> int:
+    """Deletes a cursor; returns the commit_ts of the deletion. Raises NotFoundError."""
+    cursor = await history.cursor(session, tx.namespace, name)
+    if not cursor.exists:
+        raise errors.NotFoundError(
+            f"namespace {tx.namespace!r} has no cursor {name!r}; list its cursors"
+        )
+    tx._mark("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
+    return await committed(session, tx, f"the deletion of cursor {name!r}", "look at it")

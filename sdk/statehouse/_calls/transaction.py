@@ -6,26 +6,26 @@ import os
 import random
 import time
 import warnings
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Protocol
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits, values
 from statehouse._calls.commit import PendingCommit
+from statehouse._session.session import Session
 from statehouse._wire import commits, requests
-from statehouse.models.events import CursorChange, LabelChange, RemovalChange
+from statehouse.models.events import (
+    CursorChange,
+    LabelChange,
+    RemovalChange,
+    ReplayEvent,
+    SystemChange,
+)
 from statehouse.models.leases import HeldLease
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import timedelta
-
-    from statehouse._calls.subscription import SubscriptionReader
-    from statehouse._session.session import Session
-    from statehouse.models.events import ReplayEvent, SystemChange
-    from statehouse.models.state import StateResult
-    from statehouse.values import Encoded
-
+from statehouse.models.state import StateResult
+from statehouse.values import Encoded
 
 Place = bytes
 """The three names of a key, encoded."""
@@ -43,7 +43,23 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_random.seed)
 
 
-class TransactionBuffer:
+class Subscriber(Protocol):
+    """What a transaction needs from a subscription to acknowledge its events."""
+
+    namespace: str
+    version: int
+
+    def acknowledgement_of(self, event: ReplayEvent | int) -> int | None:
+        """Return the cursor position that acknowledges the event, or None if it already is."""
+
+    def mark_at(self, position: int) -> CursorChange:
+        """Return the change that moves the cursor to this position."""
+
+    def acknowledged(self, position: int, version: int) -> None:
+        """Record that a commit moved the cursor."""
+
+
+class BaseTransaction:
     """The part of a transaction that both clients share."""
 
     # Defaults are class attributes, to keep __init__ fast.
@@ -59,7 +75,7 @@ class TransactionBuffer:
     _ranges: tuple[bytes, ...] = ()
     """The stretches of keys that lists have walked."""
     _pending: PendingCommit | None = None
-    _acknowledged: tuple[tuple[int, SubscriptionReader, CursorChange], ...] = ()
+    _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
 
     def __init__(self, namespace: str, timeout_ms: int | None, metadata: bytes | None) -> None:
         # A copy of a running machine repeats the random numbers; the clock tells the two apart.
@@ -170,7 +186,7 @@ class TransactionBuffer:
         self._check_usable()
         self._mark(agent_id, RemovalChange())
 
-    def acknowledge(self, subscription: SubscriptionReader, event: ReplayEvent | int) -> None:
+    def acknowledge(self, subscription: Subscriber, event: ReplayEvent | int) -> None:
         """Acknowledges everything up to an event of a subscription, with this commit.
 
         The writes and the acknowledgement happen together or not at all, so each event has its
@@ -307,7 +323,7 @@ class TransactionBuffer:
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
 
-    def _acknowledge(self, subscription: SubscriptionReader, mark: CursorChange) -> None:
+    def _acknowledge(self, subscription: Subscriber, mark: CursorChange) -> None:
         self._mark("", mark, if_version=subscription.version, namespace=subscription.namespace)
         self._acknowledged += ((len(self._operations) - 1, subscription, mark),)
 
@@ -399,3 +415,17 @@ def too_many(what: str, maximum: int) -> errors.TooLargeError:
         maximum,
         maximum + 1,
     )
+
+
+async def committed(session: Session, tx: BaseTransaction, what: str, advice: str) -> int:
+    """Commits; raises the cause itself in place of TransactionAbortedError.
+
+    `what` and `advice` complete the text of an OutcomeUnknownError.
+    """
+    try:
+        return await tx._commit(session)
+    except errors.TransactionAbortedError as error:
+        raise (error.cause or error) from None
+    except errors.OutcomeUnknownError as error:
+        text = f"{what} may or may not be done; {advice} ({error.cause})"
+        raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None

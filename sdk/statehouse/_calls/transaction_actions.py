@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import values
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls.transaction import BaseTransaction
 from statehouse._wire import commits, requests
 from statehouse.errors import InvalidRequestError
 
@@ -28,7 +28,7 @@ _APPENDED: Final = "0000000000000000-0000"
 """What a commit adds to the prefix of an append."""
 
 
-class ActingTransaction(TransactionBuffer):
+class ActingTransaction(BaseTransaction):
     """Adds writes that never conflict with those of others."""
 
     _results: dict[int, Result] | None = None

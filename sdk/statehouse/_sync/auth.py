@@ -10,21 +10,28 @@ from typing import TYPE_CHECKING, Any, Unpack
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
-from statehouse._calls import marks, reads
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls import auth, reads
+from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.drivers import BlockingSession
 from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_number
 from statehouse.errors import NotFoundError
-from statehouse.models.cluster import NO_QUOTA, AccessCheck, AccessToken, User
-from statehouse.models.events import RevocationChange, RoleChange, UserChange
+from statehouse.models.auth import (
+    NO_QUOTA,
+    AccessCheck,
+    AccessToken,
+    RevocationChange,
+    RoleChange,
+    User,
+    UserChange,
+)
 from statehouse.models.state import us_of_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
-    from statehouse.models.cluster import Access, Grant, Quota
+    from statehouse.models.auth import Access, Grant, Quota
     from statehouse.models.events import MetadataFields, ReplayEvent
 
 
@@ -35,12 +42,12 @@ class Auth:
         self._session = session
         self._config = client_config
 
-    def _transaction(self, metadata: Mapping[str, Any]) -> TransactionBuffer:
-        return TransactionBuffer(self._config.namespace, None, requests.metadata(**metadata))
+    def _transaction(self, metadata: Mapping[str, Any]) -> BaseTransaction:
+        return BaseTransaction(self._config.namespace, None, requests.metadata(**metadata))
 
     def describe(self) -> Access:
         """All users and roles."""
-        return self._session.run(marks.access)
+        return self._session.run(auth.access)
 
     def check_access(
         self, verb: str, agent_id: str = "", *, user: str = "", namespace: str | None = None
@@ -70,12 +77,12 @@ class Auth:
         for what, number in quota.to_dict().items():
             checked_number(number, what)
         mark = RoleChange(checked_name(name, "name"), tuple(grants), quota=quota)
-        return self._session.run(marks.set_role, self._transaction(metadata), mark)
+        return self._session.run(auth.set_role, self._transaction(metadata), mark)
 
     def remove_role(self, name: str, **metadata: Unpack[MetadataFields]) -> int:
         """Removes a role that no user has; returns the commit_ts. Raises NotFoundError."""
         mark = RoleChange(checked_name(name, "name"), deleted=True)
-        return self._session.run(marks.set_role, self._transaction(metadata), mark)
+        return self._session.run(auth.set_role, self._transaction(metadata), mark)
 
     def set_user(self, name: str, roles: Iterable[str], **metadata: Unpack[MetadataFields]) -> int:
         """Makes a user, or gives it other roles; returns the commit_ts. Its tokens stay."""
@@ -103,8 +110,8 @@ class Auth:
         """
         token_id = secrets.token_hex(4)
         token = f"sh_{token_id}_{secrets.token_urlsafe(32)}"
-        ends_at_us = 0 if expires_at is None else us_of_datetime(expires_at)
-        made = AccessToken(token_id, sha256(token.encode()).hexdigest(), ends_at_us)
+        expires_at_us = 0 if expires_at is None else us_of_datetime(expires_at)
+        made = AccessToken(token_id, sha256(token.encode()).hexdigest(), expires_at_us)
 
         def change(known: User | None) -> UserChange:
             known = _there(known, user)
@@ -122,7 +129,7 @@ class Auth:
 
         Raises NotFoundError.
         """
-        name = self._session.run(marks.owner_of, token_id)
+        name = self._session.run(auth.owner_of, token_id)
 
         def change(user: User | None) -> UserChange:
             user = _there(user, name)
@@ -155,13 +162,13 @@ class Auth:
         tx = self._transaction(metadata)
         tx._mark("", mark)
         what = f"the ban of {mark.serial or mark.owner}"
-        return self._session.run(marks.committed, tx, what, "set it again: no harm is done")
+        return self._session.run(committed, tx, what, "set it again: no harm is done")
 
     def _change_user(self, name: str, change: Any, metadata: Mapping[str, Any]) -> int:
         def begin() -> Any:
             return self._transaction(metadata)
 
-        return self._session.run(marks.change_user, begin, checked_name(name, "name"), change)
+        return self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
 
 
 def _normalized(serial: str) -> str:

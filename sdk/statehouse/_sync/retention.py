@@ -10,7 +10,8 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2.state_pb2 import RuleMark as RuleMessage
 from statehouse_proto.v2.state_pb2 import ScanRequest
 
-from statehouse._calls import erasure, marks, reads
+from statehouse._calls import erasure, reads, retention
+from statehouse._calls.transaction import committed
 from statehouse._sync.time_travel import TimeTravel
 from statehouse._wire import requests
 from statehouse._wire.requests import (
@@ -32,9 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
 
-    from statehouse.models.cluster import ErasureStatus
     from statehouse.models.events import MetadataFields
-    from statehouse.models.history import RetentionPreview, RetentionRule
+    from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
     from statehouse.models.state import StateResult
 
 _KEEP_FOR_US_MAX: Final = 10**18
@@ -86,7 +86,7 @@ class Retention(TimeTravel):
     ) -> list[RetentionRule]:
         """The rules of the namespace."""
         request = self._request(wire.ListRulesRequest, namespace, stale=stale)
-        return self._session.run(marks.rules, request)
+        return self._session.run(retention.rules, request)
 
     def preview_retention(
         self,
@@ -100,7 +100,7 @@ class Retention(TimeTravel):
         """What the namespace would lose if it had this rule, and what marks would save."""
         rule = RuleMessage(**_rule(agents, keys, versions, max_age).to_dict())
         request = self._request(wire.PreviewRuleRequest, namespace, rule=rule)
-        return self._session.run(marks.preview_rule, request)
+        return self._session.run(retention.preview_rule, request)
 
     def remove_agent(
         self, agent_id: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
@@ -111,7 +111,7 @@ class Retention(TimeTravel):
         condition from before holds then. Raises AgentNotFoundError.
         """
         tx = self._transaction(namespace, metadata)
-        return self._session.run(marks.remove_agent, tx, agent_id)
+        return self._session.run(retention.remove_agent, tx, agent_id)
 
     def erase(
         self,
@@ -206,7 +206,7 @@ class Retention(TimeTravel):
         tx = self._transaction(namespace, metadata)
         tx._mark("", rule)
         what = "the rule of retention"
-        return self._session.run(marks.committed, tx, what, "set it again: that does no harm")
+        return self._session.run(committed, tx, what, "set it again: that does no harm")
 
 
 def _rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from statehouse_proto.v2 import history_pb2 as wire
 
-from statehouse._calls import history, marks, merging, reads, replay
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls import forks, history, labels, merging, reads, replay, subscription
+from statehouse._calls.transaction import BaseTransaction
+from statehouse._merge.three_way import Choices
 from statehouse._sync.subscription import Subscription
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError
@@ -81,7 +82,7 @@ class TimeTravel:
         or a time are refused. Raises AgentNotFoundError for an agent that was never written to.
         """
         tx = self._transaction(namespace, metadata)
-        return self._session.run(marks.set_label, tx, agent_id, name, at)
+        return self._session.run(labels.set_label, tx, agent_id, name, at)
 
     def list_labels(
         self, agent_id: str, *, namespace: str | None = None, stale: bool = False
@@ -100,7 +101,7 @@ class TimeTravel:
     ) -> int:
         """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
         tx = self._transaction(namespace, metadata)
-        return self._session.run(marks.delete_label, tx, agent_id, name)
+        return self._session.run(labels.delete_label, tx, agent_id, name)
 
     # -- What was, when, and why ----------------------------------------------------------------
 
@@ -225,7 +226,7 @@ class TimeTravel:
         Copies nothing and does not change the parent. Raises AgentExistsError, AgentNotFoundError.
         """
         tx = self._transaction(namespace, metadata)
-        return self._session.run(marks.fork, tx, agent_id, new_agent_id, at)
+        return self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
 
     def lineage(
         self, agent_id: str, *, namespace: str | None = None, stale: bool = False
@@ -266,7 +267,7 @@ class TimeTravel:
             self._namespace(namespace),
             source,
             target,
-            merge.Choices(strategy, resolve),
+            Choices(strategy, resolve),
             requests.metadata(**metadata),
             dry_run,
             prefix,
@@ -348,7 +349,7 @@ class TimeTravel:
     ) -> int:
         """Deletes a cursor; returns the commit_ts of the deletion. Raises NotFoundError."""
         tx = self._transaction(namespace, metadata)
-        return self._session.run(marks.delete_cursor, tx, name)
+        return self._session.run(subscription.delete_cursor, tx, name)
 
     # -- Proofs ---------------------------------------------------------------------------------
 
@@ -390,8 +391,8 @@ class TimeTravel:
             return self.namespace
         return requests.checked_name(namespace, "namespace")
 
-    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> TransactionBuffer:
-        return TransactionBuffer(self._namespace(namespace), None, requests.metadata(**metadata))
+    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> BaseTransaction:
+        return BaseTransaction(self._namespace(namespace), None, requests.metadata(**metadata))
 
     def _request(
         self, kind: Callable[..., Request], namespace: str | None, **fields: Any

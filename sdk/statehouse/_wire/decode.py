@@ -8,17 +8,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from statehouse import values
-from statehouse.models import cluster, explanation, history, leases
-from statehouse.models.diff import Diff, KeyChange, same
-from statehouse.models.events import (
-    ACTIONS,
-    CHANGE_TYPES,
-    Metadata,
-    Operation,
-    Proof,
-    ReplayEvent,
-    RevocationChange,
+from statehouse.models import (
+    activity,
+    auth,
+    cluster,
+    events,
+    explanation,
+    history,
+    leases,
+    retention,
 )
+from statehouse.models.auth import RevocationChange
+from statehouse.models.diff import Diff, KeyChange, same
+from statehouse.models.events import ACTIONS, CHANGE_TYPES, Metadata, Operation, Proof, ReplayEvent
 from statehouse.models.state import Model, StateResult, datetime_of_us
 
 if TYPE_CHECKING:
@@ -28,6 +30,16 @@ if TYPE_CHECKING:
 
     from statehouse.models.events import SystemChange
 
+
+WIRE_NAMES: Final = {
+    "certificate_expires_at": "certificate_ends_at",
+    "expires_at_us": "ends_at_us",
+    "issued_before_s": "began_before_s",
+    "revoked_owners": "banned_earlier",
+    "revoked_serials": "banned",
+    "watchers": "followers",
+}
+"""The protocol's name for each model field that is named differently."""
 
 _NO_METADATA = Metadata()
 _PLAIN: Final = frozenset((bool, bytes, float, int, str))
@@ -140,7 +152,7 @@ def facts_of(kind: type[ModelT], *messages: Any, **facts: Any) -> ModelT:
     for name, index, field in _fields_of(kind.__slots__, *map(type, messages)):
         if name not in facts:
             fact = getattr(messages[index], field)
-            if field == name:
+            if field == WIRE_NAMES.get(name, name):
                 facts[name] = as_read(fact)
             else:
                 facts[name] = datetime_of_us(fact) if fact else None
@@ -152,10 +164,11 @@ def _fields_of(names: tuple[str, ...], *messages: type[Message]) -> list[tuple[s
     """Each name with the place of the message that has it, and its name there; times end in _us."""
     found: list[tuple[str, int, str]] = []
     for name in names:
+        wire_name = WIRE_NAMES.get(name, name)
         places = [
             (name, index, field)
             for index, message in enumerate(messages)
-            for field in (name, f"{name}_us")
+            for field in (wire_name, f"{wire_name}_us")
             if field in message.DESCRIPTOR.fields_by_name
         ]
         found += places[:1]
@@ -217,33 +230,33 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     **{
         kind.__name__: partial(facts_of, kind)
         for kind in (
-            cluster.AccessToken,
-            cluster.Grant,
+            auth.AccessToken,
+            auth.Grant,
+            auth.Quota,
             cluster.Member,
             cluster.StateCopy,
             cluster.StateFile,
-            explanation.Read,
+            events.Read,
             history.FieldBlame,
             history.ForkPoint,
-            history.RecentAgent,
-            history.RecentRun,
+            activity.RecentAgent,
+            activity.RecentRun,
         )
     },
     "Agent": lambda one: one.agent_id,
-    "AccessRole": lambda one: facts_of(cluster.Role, one, one.role),
-    "AccessUser": lambda one: facts_of(cluster.User, one, one.user),
+    "AccessRole": lambda one: facts_of(auth.Role, one, one.role),
+    "AccessUser": lambda one: facts_of(auth.User, one, one.user),
     "BanMark": partial(facts_of, RevocationChange),
-    "Quota": lambda one: facts_of(cluster.Quota, one, watchers=one.followers),
     "Cursor": lambda one: facts_of(history.Cursor, one, position=one.through),
     "Event": lambda event: event_of(event, "", ""),
     "EventOperation": operation_of,
     "ExplainedCommit": _explained_of,
     "KeyBlame": _blame_of,
-    "KeyRange": partial(facts_of, explanation.ReadRange),
+    "KeyRange": partial(facts_of, events.ReadRange),
     "Label": _label_of,
     "Lease": lambda one: facts_of(leases.LeaseHolder, one, ttl=one.ttl_us / 1e6),
     "Metadata": metadata_of,
-    "RuleMark": lambda one: history.RetentionRule(
+    "RuleMark": lambda one: retention.RetentionRule(
         one.agent_prefix, one.key_prefix, one.versions, one.duration_us / 1e6
     ),
     "Value": value_of,

@@ -11,11 +11,12 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._merge.ancestry import MERGED, MERGED_KEYS
+from statehouse._wire.decode import WIRE_NAMES
 from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
-from statehouse.models.ancestry import MERGED, MERGED_KEYS
-from statehouse.models.events import CursorChange, RoleChange
+from statehouse.models.events import CursorChange
 from statehouse.models.history import Head
 from statehouse.models.state import Get, us_of_datetime
 
@@ -314,10 +315,17 @@ def mark(mark: SystemChange, if_version: int | None = None) -> state.Mark:
     facts = mark.to_dict()
     if isinstance(mark, CursorChange):
         facts["through"] = facts.pop("position")
-    elif isinstance(mark, RoleChange):
-        facts["quota"]["followers"] = facts["quota"].pop("watchers")
-    message: dict[str, Any] = {mark.kind: facts, "if_version_given": if_version is not None}
+    message: dict[str, Any] = {
+        mark.kind: _with_wire_names(facts),
+        "if_version_given": if_version is not None,
+    }
     return state.Mark(if_version=if_version or 0, **message)
+
+
+def _with_wire_names(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {WIRE_NAMES.get(name, name): _with_wire_names(item) for name, item in value.items()}
+    return [_with_wire_names(item) for item in value] if isinstance(value, list) else value
 
 
 _NO_METADATA: Final[tuple[Any, ...]] = ("", "", "", "", (), None)

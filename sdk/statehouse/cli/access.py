@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from typing import TextIO
 
-    from statehouse.models.cluster import Grant, Quota, Role, User
+    from statehouse.models.auth import Grant, Quota, Role, User
 
 remove_option = click.option("--remove", is_flag=True, help="Remove it.")
 
@@ -35,7 +35,7 @@ def access() -> None:
 
 def _quota(text: str) -> Quota:
     """Reads commits_per_s=10,watchers=2."""
-    from statehouse.models.cluster import Quota
+    from statehouse.models.auth import Quota
 
     given: dict[str, int] = {}
     for part in text.split(","):
@@ -77,7 +77,7 @@ def role(
     VERB is read, write, erase, operate (the cluster's members) or admin (rules of retention). Of
     all roles of a user the lowest quotas count.
     """
-    from statehouse.models.cluster import NO_QUOTA, Grant
+    from statehouse.models.auth import NO_QUOTA, Grant
 
     if len(verbs) != len(scopes) or remove == bool(verbs or quota):
         raise click.UsageError(
@@ -308,9 +308,9 @@ def show(settings: Settings) -> None:
         output.table(("USER", "ROLES", "TOKENS", "SINCE"), [_user_row(one) for one in found.users])
         output.line()
     output.table(("ROLE", "MAY", "SINCE"), [_role_row(one) for one in found.roles])
-    if found.banned:
-        output.line(f"\nBanned certificates: {', '.join(found.banned)}")
-    for ban in found.banned_earlier:
+    if found.revoked_serials:
+        output.line(f"\nBanned certificates: {', '.join(found.revoked_serials)}")
+    for ban in found.revoked_owners:
         output.line(f"\nBanned: {str(ban).removesuffix(' banned')}")
 
 

@@ -11,7 +11,7 @@ from statehouse.cli.settings import Settings, command, point, start_option
 from statehouse.formatting import format_ts
 
 if TYPE_CHECKING:
-    from statehouse.models.history import RecentAgent, RecentRun
+    from statehouse.models.activity import RecentAgent, RecentRun
 
 _BAR_WIDTH = 40
 

@@ -168,16 +168,16 @@ def _show_nodes(first: NodeStatus, nodes: dict[str, NodeStatus | None]) -> None:
     headers = ["NAME", "ADDRESS", "ROLE", "STATE", "TERM", "APPLIED", "COMMIT_TS", "CHAIN"]
     addresses = {member.name: member.client_address for member in first.members}
     rows = [_row(name, addresses, node) for name, node in nodes.items()]
-    if first.certificate_ends_at is not None:
+    if first.certificate_expires_at is not None:
         headers.append("CERTIFICATE")
         rows = [(*row, _days_left(node)) for row, node in zip(rows, nodes.values(), strict=True)]
     output.table(headers, rows)
 
 
 def _days_left(node: NodeStatus | None) -> str:
-    if node is None or node.certificate_ends_at is None:
+    if node is None or node.certificate_expires_at is None:
         return "-"
-    left_s = node.certificate_ends_at.timestamp() - time.time_ns() / 1e9
+    left_s = node.certificate_expires_at.timestamp() - time.time_ns() / 1e9
     return f"{int(left_s // 86_400)} days" if left_s > 0 else "has ended"
 
 

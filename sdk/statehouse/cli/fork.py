@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from statehouse._merge.three_way import WORDS
 from statehouse.cli import output
 from statehouse.cli.settings import Point, Settings, at_option, command, reason_option
 from statehouse.errors import MergeConflictError
 from statehouse.formatting import format_value_summary
 from statehouse.models.diff import ABSENT
-from statehouse.models.merge import WORDS, conflict_to_dict
+from statehouse.models.merge import conflict_to_dict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -13,6 +13,7 @@ import json
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
+from statehouse._verify import leaves_out
 from statehouse.models.diff import same
 from statehouse.models.events import (
     CHANGE_TYPES,
@@ -22,7 +23,6 @@ from statehouse.models.events import (
     Proof,
     ReplayEvent,
 )
-from statehouse.models.proofs import leaves_out
 from statehouse.models.state import bytes_of
 
 if TYPE_CHECKING:

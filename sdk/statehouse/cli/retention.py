@@ -12,7 +12,7 @@ from statehouse.cli.settings import ACTOR, Settings, command, duration, reason_o
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from statehouse.models.cluster import ErasureStatus
+    from statehouse.models.retention import ErasureStatus
 
 _FORKS_SHOWN = 100
 _agents_option = click.option("--agents", default="", help="Only agents with this prefix.")

@@ -112,7 +112,7 @@ class Settings:
         self, events: Iterable[ReplayEvent], verbose: bool = False
     ) -> Iterable[ReplayEvent | str]:
         """The events for programs; for people a text for each operation."""
-        from statehouse.formatting import format_event_pretty, format_event_verbose
+        from statehouse.models.events import format_event_pretty, format_event_verbose
 
         if self.json:
             return events

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from statehouse._verify import check_events
 from statehouse.cli import output
 from statehouse.cli.history_file import FileError, read
 from statehouse.cli.settings import Settings, command, existing_file
 from statehouse.errors import StatehouseError
-from statehouse.models.proofs import check_events
 
 if TYPE_CHECKING:
     from pathlib import Path

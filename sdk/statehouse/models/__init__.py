@@ -1,5 +1,6 @@
 """Result types. Most are exported by `statehouse`; the change records only here."""
 
+from statehouse.models.auth import RevocationChange, RoleChange, UserChange
 from statehouse.models.events import (
     CursorChange,
     ErasureChange,
@@ -7,11 +8,8 @@ from statehouse.models.events import (
     LabelChange,
     LeaseChange,
     RemovalChange,
-    RevocationChange,
-    RoleChange,
     RuleChange,
     SystemChange,
-    UserChange,
 )
 
 __all__ = [

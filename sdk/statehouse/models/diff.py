@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from statehouse.formatting import format_value_summary, one_line
-from statehouse.models.state import Model, value_to_dict
+from statehouse.models.state import Model, StateResult, value_to_dict
 from statehouse.values import step_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.models.state import StateResult
 
 
 class Absent(Enum):

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import inspect
 import json
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse.models.state import Model
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse.models.history import KeyVersion
-    from statehouse.models.leases import LeaseToken
-    from statehouse.models.state import StateResult
+from statehouse.models.history import KeyVersion
+from statehouse.models.leases import LeaseToken
+from statehouse.models.state import Model, StateResult
 
 BEGUN: Final = "begun"
 DONE: Final = "done"

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, get_args
+from datetime import datetime
+from typing import Any, ClassVar, Final, TypedDict, get_args
 
-from statehouse.formatting import format_event_pretty
-from statehouse.models.cluster import NO_QUOTA
+from statehouse.formatting import (
+    format_ts,
+    format_value_summary,
+    one_line,
+)
+from statehouse.models.auth import (
+    RevocationChange,
+    RoleChange,
+    UserChange,
+)
 from statehouse.models.state import (
     Model,
     Snapshot,
     StateResult,
     as_json,
-    datetime_of_us,
     value_to_dict,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from statehouse.models.cluster import AccessToken, Grant, Quota
-    from statehouse.models.explanation import Read, ReadRange
+from statehouse.values import StateValue
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,61 +168,6 @@ class RuleChange(Model):
         return f"rule for {self.agent_prefix}*/{self.key_prefix}*: {kept}"
 
 
-@dataclass(frozen=True, slots=True)
-class UserChange(Model):
-    """A user was made, changed or removed."""
-
-    kind: ClassVar = "user"
-    name: str
-    roles: tuple[str, ...] = ()
-    tokens: tuple[AccessToken, ...] = ()
-    deleted: bool = False
-
-    def __str__(self) -> str:
-        if self.deleted:
-            return f"user {self.name} removed"
-        tokens = ", ".join(map(str, self.tokens)) or "none"
-        return f"user {self.name}: roles {', '.join(self.roles) or 'none'}; tokens {tokens}"
-
-
-@dataclass(frozen=True, slots=True)
-class RoleChange(Model):
-    """A role was made, changed or removed."""
-
-    kind: ClassVar = "role"
-    name: str
-    grants: tuple[Grant, ...] = ()
-    deleted: bool = False
-    quota: Quota = NO_QUOTA
-
-    def __str__(self) -> str:
-        parts = [*map(str, self.grants), str(self.quota)]
-        return f"role {self.name}: {'removed' if self.deleted else '; '.join(filter(None, parts))}"
-
-
-@dataclass(frozen=True, slots=True)
-class RevocationChange(Model):
-    """A certificate was banned, or (deleted) counts again.
-
-    With an owner, as user/NAME or node/NAME: all of theirs that are valid from before a second
-    since 1970.
-    """
-
-    kind: ClassVar = "ban"
-    serial: str = ""
-    deleted: bool = False
-    owner: str = ""
-    began_before_s: int = 0
-
-    def __str__(self) -> str:
-        what = f"certificate {self.serial}"
-        if self.owner:
-            began = datetime_of_us(self.began_before_s * 10**6)
-            when = f" from before {began:%Y-%m-%d %H:%M:%SZ}" if self.began_before_s else ""
-            what = f"certificates of {self.owner}{when}"
-        return f"{what} {'counts again' if self.deleted else 'banned'}"
-
-
 SystemChange = (
     LabelChange
     | ForkChange
@@ -280,6 +229,46 @@ class Operation:
         facts |= {"version": self.version, "deleted": self.deleted}
         rare = {"erased": self.erased, "trimmed": self.trimmed, "action": self.action}
         return facts | {name: fact for name, fact in rare.items() if fact}
+
+
+@dataclass(frozen=True, slots=True)
+class Read(Model):
+    """A key that a transaction had read, and the commit that made the version it read.
+
+    version and commit_ts are 0 if the key did not exist; commit_ts alone, if it was trimmed.
+    """
+
+    namespace: str
+    agent_id: str
+    key: str
+    version: int
+    commit_ts: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadRange(Model):
+    """A list or scan that a transaction had read, as of a commit_ts.
+
+    It held the keys with the prefix behind `after`, up to `last`; "" stands for either end.
+    """
+
+    namespace: str
+    agent_id: str
+    prefix: str
+    after: str
+    last: str
+    reverse: bool
+    commit_ts: int
+
+    def __str__(self) -> str:
+        bounds = ""
+        if self.reverse:
+            bounds += " from the end"
+        if self.after:
+            bounds += f" after {self.after}"
+        if self.last:
+            bounds += f" up to {self.last}"
+        return f"{self.agent_id}/{self.prefix}*{bounds}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,3 +386,87 @@ def _records_after(mark: SystemChange, records: dict[str, StateResult]) -> dict[
     return {
         key: record for key, record in records.items() if not mark.covers(key, record.commit_ts)
     }
+
+
+_WORDS: Final = (
+    ("tool/", "TOOL"),
+    ("note/", "NOTE"),
+    ("annotation/", "NOTE"),
+    ("final/", "FINAL"),
+    ("answer/", "FINAL"),
+)
+
+
+def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
+    """One line for each operation: time, agent, change, actor and reason. Names are never cut."""
+    cause = format_metadata(event.metadata)
+    if event.reads:
+        read = [one_line(f"{one.agent_id}/{one.key}") for one in event.reads]
+        cause.append(f"read {', '.join(read)}")
+    for operation in event.operations:
+        fields = _head(event, operation)
+        if operation.mark is not None:
+            fields += ["MARK ", one_line(str(operation.mark))]
+        else:
+            key = one_line(operation.key)
+            fields += [f"{_word(operation):<5}", f"key={key:<20}", f"v={operation.version}"]
+            fields += [] if operation.deleted else [_value_text(operation)]
+            if operation.before is not None and operation.before.exists:
+                fields.append(f"was {format_value_summary(operation.before.value)}")
+            fields += [f"by={operation.action}"] if operation.action else []
+        yield "  ".join([*fields, *cause])
+
+
+def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
+    """One text for each operation: its line, then the whole value, indented."""
+    cause = format_metadata(event.metadata)
+    for index, operation in enumerate(event.operations):
+        fields = _head(event, operation)
+        if operation.mark is not None:
+            fields += ["MARK", one_line(str(operation.mark))]
+        else:
+            word = "DELETE" if operation.deleted else "WRITE"
+            fields += [word, f"key={one_line(operation.key)}"]
+        fields += [f"by={operation.action}"] if operation.action else []
+        fields += [f"v={operation.version}", f"txn={event.txn_id}", f"event={index}", *cause]
+        line = "  ".join(fields)
+        is_gone = operation.deleted or operation.erased or operation.trimmed
+        has_value = operation.mark is None and not is_gone
+        yield f"{line}\n{_payload(operation.value)}" if has_value else line
+
+
+def format_metadata(metadata: Metadata) -> list[str]:
+    """``who: why``, and the run and tool call, each only if it is there."""
+    who = ": ".join(part for part in (metadata.actor, metadata.reason) if part)
+    fields = [one_line(who)] if who else []
+    fields += [f"run={one_line(metadata.run_id)}"] if metadata.run_id else []
+    fields += [f"tool={one_line(metadata.tool_call_id)}"] if metadata.tool_call_id else []
+    return fields
+
+
+def _head(event: ReplayEvent, operation: Operation) -> list[str]:
+    namespace = event.namespace or operation.namespace
+    agent_id = event.agent_id or operation.agent_id
+    scope = [] if namespace == "default" else [f"ns={namespace}"]
+    when = [format_ts(event.committed_at), f"ts={event.commit_ts}"]
+    return [*when, *scope, f"agent={one_line(agent_id)}"]
+
+
+def _value_text(operation: Operation) -> str:
+    if operation.erased or operation.trimmed:
+        return "(erased)" if operation.erased else "(trimmed)"
+    return format_value_summary(operation.value)
+
+
+def _word(operation: Operation) -> str:
+    for prefix, word in _WORDS:
+        if operation.key.startswith(prefix):
+            return word
+    return "DEL" if operation.deleted else "WRITE"
+
+
+def _payload(value: StateValue) -> str:
+    if isinstance(value, bytes):
+        return f"  payload: {format_value_summary(value)}"
+    text = json.dumps(value, ensure_ascii=False, indent=2)
+    return "  payload: " + text.replace("\n", "\n  ")

@@ -2,63 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from datetime import datetime
+from typing import Any, Final, NamedTuple
 
-from statehouse.formatting import (
-    VALUE_WIDTH_MAX,
-    format_metadata,
-    format_ts,
-    format_value_summary,
-    one_line,
-)
+from statehouse.formatting import VALUE_WIDTH_MAX, format_ts, format_value_summary, one_line
+from statehouse.models.events import Metadata, Operation, Read, ReadRange, format_metadata
 from statehouse.models.state import Model
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from datetime import datetime
-
-    from statehouse.models.events import Metadata, Operation
-
-
-@dataclass(frozen=True, slots=True)
-class Read(Model):
-    """A key that a transaction had read, and the commit that made the version it read.
-
-    version and commit_ts are 0 if the key did not exist; commit_ts alone, if it was trimmed.
-    """
-
-    namespace: str
-    agent_id: str
-    key: str
-    version: int
-    commit_ts: int
-
-
-@dataclass(frozen=True, slots=True)
-class ReadRange(Model):
-    """A list or scan that a transaction had read, as of a commit_ts.
-
-    It held the keys with the prefix behind `after`, up to `last`; "" stands for either end.
-    """
-
-    namespace: str
-    agent_id: str
-    prefix: str
-    after: str
-    last: str
-    reverse: bool
-    commit_ts: int
-
-    def __str__(self) -> str:
-        bounds = ""
-        if self.reverse:
-            bounds += " from the end"
-        if self.after:
-            bounds += f" after {self.after}"
-        if self.last:
-            bounds += f" up to {self.last}"
-        return f"{self.agent_id}/{self.prefix}*{bounds}"
 
 
 @dataclass(frozen=True, slots=True)

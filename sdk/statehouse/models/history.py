@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
+from statehouse.models.events import Metadata
 from statehouse.models.state import Model
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from datetime import datetime
-
-    from statehouse.models.events import Metadata, ReplayEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,99 +155,19 @@ class Verification(Model):
         return Model.to_dict(self) | {"ok": self.ok}
 
 
-# -- Activity
-
-
 @dataclass(frozen=True, slots=True)
-class RecentAgent(Model):
-    """An agent with its last event, or a folder: what several agents begin with."""
+class VerificationResult(Model):
+    """What a check of kept events came to; bad_commit_ts: the first that does not agree."""
 
-    agent_id: str
-    last: ReplayEvent
-    """With its first 10 operations on the agent or folder, and without values."""
-    agents: int = 0
-    """How many a folder has, 1,000 at most; 0: this is an agent, and the rest is about it."""
-    is_live: bool = True
-    """Whether any of its keys holds a value."""
-    events: int = 0
-    first_commit_ts: int = 0
-    parent_id: str = ""
-    """The agent that it was forked from."""
-
-
-@dataclass(frozen=True, slots=True)
-class RecentAgents(Model):
-    """Agents and folders, the latest first; give ``next`` as ``before`` for more, None: no more."""
-
-    agents: tuple[RecentAgent, ...]
-    next: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class RecentRun(Model):
-    """A run with its first and its last event, without their operations."""
-
-    run_id: str
-    first: ReplayEvent
-    last: ReplayEvent
-    agents: tuple[str, ...]
-    """The first 10 that it wrote to."""
-
-
-@dataclass(frozen=True, slots=True)
-class RecentRuns(Model):
-    """Runs, the latest first; give ``next`` as ``before`` for more, None: there are no more."""
-
-    runs: tuple[RecentRun, ...]
-    next: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class Activity(Model):
-    """How many events an agent had in each of equal stretches of time."""
-
-    counts: tuple[int, ...]
-    points: tuple[int, ...]
-    """The last commit_ts before each stretch, and that of the last one."""
-    start: datetime | None
-    end: datetime | None
-    """None: the agent has no events there."""
     events: int
-    """All of the agent up to the end."""
+    through: int
+    chain_hash: bytes
+    bad_commit_ts: int | None = None
+    fault: str = ""
+    trimmed: int = 0
+    """Events of a `whole` record that a rule of retention has removed."""
 
-
-# -- Retention
-
-
-@dataclass(frozen=True, slots=True)
-class RetentionRule(Model):
-    """What is kept of keys that begin with `keys`, of agents that begin with `agents`.
-
-    The last `versions` of each key, and those replaced no longer ago than `max_age` seconds; if
-    both are 0, all.
-    """
-
-    agents: str = ""
-    keys: str = ""
-    versions: int = 0
-    max_age: float = 0.0
-
-    def __str__(self) -> str:
-        parts = [f"the last {self.versions} of each key"] if self.versions else []
-        parts += [f"all of the last {self.max_age / 3600:g} h"] if self.max_age else []
-        return " and ".join(parts) or "everything"
-
-
-@dataclass(frozen=True, slots=True)
-class RetentionPreview(Model):
-    """What a rule would remove, and what is saved from it."""
-
-    versions: int
-    events: int
-    """Whole commits, with their metadata."""
-    size_bytes: int
-    """Before compression: files shrink by less."""
-    pinned: int
-    """Versions that only a label or a fork keeps."""
-    unread: int
-    """Commits that only a cursor keeps, because its reader has not come so far."""
+    @property
+    def ok(self) -> bool:
+        """Everything agrees."""
+        return self.bad_commit_ts is None

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import json
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
+from typing import Any, Literal
 
-from statehouse.errors import InvalidRequestError, MergeConflict
-from statehouse.models.diff import ABSENT, same
+from statehouse.errors import MergeConflict
+from statehouse.models.diff import ABSENT
 from statehouse.models.state import Model, value_to_dict
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-
 Word = Literal["source", "target", "error", "union"]
-WORDS: Final = get_args(Word)
 
 Resolver = Callable[[str, Any, Any, Any], Any]
 """``resolve(key, base, ours, theirs)`` returns the value; ours is the target's.
@@ -47,128 +40,6 @@ class MergedKey(Model):
         deleted = self.value is ABSENT
         facts = {"key": self.key, "how": self.how, "deleted": deleted}
         return facts if deleted else facts | value_to_dict(self.value)
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The keys to write, and the conflicts that nobody has decided."""
-
-    written: tuple[MergedKey, ...]
-    conflicts: tuple[MergeConflict, ...]
-
-
-class Choices:
-    """The user's decisions about conflicts."""
-
-    def __init__(self, choose: Choose | None, resolve: Resolver | None) -> None:
-        if choose is None:
-            choose = {}
-        chosen = choose if isinstance(choose, Mapping) else {"": choose}
-        self._by_prefix: dict[str, Choice] = {"": resolve or "error", **chosen}
-        for prefix, choice in chosen.items():
-            if not isinstance(prefix, str):
-                raise InvalidRequestError(
-                    f"choose names the prefix {prefix!r:.60}; prefixes of keys are strings"
-                )
-            if not (callable(choice) or choice in WORDS):
-                raise InvalidRequestError(
-                    f"choose[{prefix!r}] is {choice!r:.60}; choose one of {', '.join(WORDS)}, or"
-                    " give a function of key, base, ours, theirs"
-                )
-        if resolve is not None and not callable(resolve):
-            raise InvalidRequestError(
-                f"resolve is {resolve!r:.60}; give a function of key, base, ours, theirs"
-            )
-
-    def of(self, key: str) -> Choice:
-        """Returns the choice for a key."""
-        return self._by_prefix[max(filter(key.startswith, self._by_prefix), key=len)]
-
-
-class KeyValues(NamedTuple):
-    """The values of a key on both sides of a merge and in each base."""
-
-    key: str
-    bases: tuple[Any, ...]
-    source: Any
-    target: Any
-    is_erased: bool = False
-    """A base had a value that was erased since: the target has none because it lost it."""
-
-
-def merge(keys: Iterable[KeyValues], choices: Choices) -> Outcome:
-    """Decides each key: a side counts as unchanged only if it equals all bases."""
-    written: list[MergedKey] = []
-    conflicts: list[MergeConflict] = []
-    for key, bases, source, target, is_erased in keys:
-        if same(source, target) or all(same(source, base) for base in bases):
-            continue
-        if not is_erased and all(same(target, base) for base in bases):
-            written.append(MergedKey(key, source, "source"))
-            continue
-        conflict = MergeConflict(key, bases[0], source, target)
-        decided = _decide(conflict, choices.of(key))
-        if decided is None:
-            conflicts.append(conflict)
-        elif not same(decided.value, target):
-            written.append(decided)
-    return Outcome(tuple(written), tuple(conflicts))
-
-
-def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
-    """Merges two lists: the base without what either side removed, then what both added.
-
-    What both added alike is added once; equal items are told apart by their number only.
-    """
-    in_base, in_target, in_source = (Counter(map(_text, side)) for side in (base, target, source))
-    left = {
-        text: _count(in_base[text], in_target[text], in_source[text])
-        for text in in_base | in_target | in_source
-    }
-    kept: list[Any] = []
-
-    def take(item: Any, text: str) -> None:
-        if left[text] > 0:
-            left[text] -= 1
-            kept.append(item)
-
-    for item in base:
-        take(item, _text(item))
-    for side in (target, source):
-        seen: Counter[str] = Counter()
-        for item in side:
-            text = _text(item)
-            seen[text] += 1
-            if seen[text] > in_base[text]:
-                take(item, text)
-    return kept
-
-
-def _count(base: int, target: int, source: int) -> int:
-    if target >= base and source >= base:
-        return max(target, source)
-    if target <= base and source <= base:
-        return min(target, source)
-    return target + source - base
-
-
-def _text(item: Any) -> str:
-    return json.dumps(item, sort_keys=True)
-
-
-def _decide(side: MergeConflict, choice: Choice) -> MergedKey | None:
-    """Decides a conflict; None if the choice does not."""
-    if callable(choice):
-        value = choice(side.key, side.base, side.target, side.source)
-        return MergedKey(side.key, value, "resolved")
-    if choice in ("source", "target"):
-        return MergedKey(side.key, getattr(side, choice), f"chosen {choice}")
-    if choice == "union":
-        base = [] if side.base is ABSENT else side.base
-        lists = (base, side.target, side.source)
-        if all(isinstance(one, list) for one in lists):
-            return MergedKey(side.key, union(*lists), "union")
-    return None
 
 
 @dataclass(frozen=True, slots=True)

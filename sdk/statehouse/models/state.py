@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from statehouse.errors import InvalidRequestError
 from statehouse.values import Preview as Preview
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from statehouse.values import StateValue
-
+from statehouse.values import StateValue
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)

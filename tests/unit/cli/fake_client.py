@@ -17,7 +17,8 @@ from statehouse.errors import (
     LeaseLostError,
     StatehouseError,
 )
-from statehouse.models.cluster import Access, AddProgress, Leader, Member, NodeStatus, User
+from statehouse.models.auth import Access, User
+from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus
 from statehouse.models.events import Metadata, Operation, ReplayEvent
 from statehouse.models.state import Preview, Snapshot, StateResult
 

@@ -18,8 +18,8 @@ from statehouse.errors import (
     StatehouseError,
 )
 from statehouse.models.diff import Diff, KeyChange, same
-from statehouse.models.events import LabelChange, Metadata, Operation, ReplayEvent
-from statehouse.models.explanation import ExplainedCommit, Explanation, Read
+from statehouse.models.events import LabelChange, Metadata, Operation, Read, ReplayEvent
+from statehouse.models.explanation import ExplainedCommit, Explanation
 from statehouse.models.history import (
     Cursor,
     FieldBlame,

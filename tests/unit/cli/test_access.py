@@ -6,7 +6,7 @@ import sys
 from datetime import UTC, datetime
 from hashlib import sha256
 
-from statehouse.models.cluster import AccessToken, Quota, User
+from statehouse.models.auth import AccessToken, Quota, User
 
 from statehouse import _x509 as certificates
 

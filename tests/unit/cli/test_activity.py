@@ -6,14 +6,8 @@ import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from statehouse.models.activity import Activity, RecentAgent, RecentAgents, RecentRun, RecentRuns
 from statehouse.models.events import Metadata, ReplayEvent
-from statehouse.models.history import (
-    Activity,
-    RecentAgent,
-    RecentAgents,
-    RecentRun,
-    RecentRuns,
-)
 
 from tests.unit.cli.fake_client import FakeClient
 

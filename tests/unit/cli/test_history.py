@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from statehouse.models.explanation import Read
+from statehouse.models.events import Read
 
 
 @pytest.fixture

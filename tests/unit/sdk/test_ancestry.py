@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse.models.ancestry import (
+from statehouse._merge.ancestry import (
     ALL_KEYS,
     Ancestry,
     KeyRange,

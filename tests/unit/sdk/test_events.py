@@ -15,11 +15,11 @@ from statehouse.models.events import (
     Operation,
     RemovalChange,
     ReplayEvent,
+    format_event_pretty,
+    format_event_verbose,
     replay_state,
 )
 from statehouse.models.state import Snapshot, StateResult, state_hash
-
-from statehouse import formatting
 
 MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 WHEN = "2026-03-04 05:06:07Z  ts=34"
@@ -31,7 +31,7 @@ def event(*operations, **facts):
 
 
 def pretty(*operations, **facts):
-    return list(formatting.format_event_pretty(event(*operations, **facts)))
+    return list(format_event_pretty(event(*operations, **facts)))
 
 
 def test_a_line_has_time_agent_operation_key_version_and_summary():
@@ -88,7 +88,7 @@ def test_the_prefix_of_a_key_gives_the_word_even_to_a_delete(key, word):
 
 def test_verbose_tells_transaction_index_and_the_whole_value():
     lines = list(
-        formatting.format_event_verbose(
+        format_event_verbose(
             event(Operation("tool/x", {"a": [1]}, 2), Operation("k", None, 3, deleted=True))
         )
     )
@@ -101,7 +101,7 @@ def test_verbose_tells_transaction_index_and_the_whole_value():
 
 def test_printing_an_event_gives_its_lines():
     told = event(Operation("k", 1, 1), Operation("l", 2, 1))
-    assert repr(told).splitlines() == list(formatting.format_event_pretty(told))
+    assert repr(told).splitlines() == list(format_event_pretty(told))
     assert "0123456789abcdef" in repr(event())
 
 

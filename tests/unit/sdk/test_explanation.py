@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from statehouse.formatting import format_event_pretty, format_event_verbose
 from statehouse.models.events import (
     CursorChange,
     ForkChange,
     LabelChange,
     Metadata,
     Operation,
+    Read,
     ReplayEvent,
+    format_event_pretty,
+    format_event_verbose,
 )
-from statehouse.models.explanation import ExplainedCommit, Explanation, Read
+from statehouse.models.explanation import ExplainedCommit, Explanation
 from statehouse.models.state import datetime_of_us
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 
 import pytest
-from statehouse._calls import marks
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls import forks, labels, subscription
+from statehouse._calls.transaction import BaseTransaction
 from statehouse.errors import (
     AgentExistsError,
     InvalidRequestError,
@@ -26,7 +26,7 @@ DONE = state.CommitResponse(commit_ts=50, versions=[1])
 
 
 def transaction():
-    return TransactionBuffer("n", None, None)
+    return BaseTransaction("n", None, None)
 
 
 def resolved(commit_ts):
@@ -35,7 +35,7 @@ def resolved(commit_ts):
 
 class TestLabels:
     def set_label(self, session, at=None, name="then"):
-        return session.run(marks.set_label(session, transaction(), "a", name, at))
+        return session.run(labels.set_label(session, transaction(), "a", name, at))
 
     def test_without_a_point_it_names_now(self):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
@@ -63,19 +63,19 @@ class TestLabels:
     def test_the_deletion_of_none_says_so(self):
         session = ScriptedSession(Status=STATUS, Commit=[refused(LabelNotFoundError("none"))])
         with pytest.raises(LabelNotFoundError):
-            session.run(marks.delete_label(session, transaction(), "a", "then"))
+            session.run(labels.delete_label(session, transaction(), "a", "then"))
 
     @pytest.mark.parametrize("name", ["merged/a", 'merged-keys/["a","",null]'])
     def test_those_that_merges_keep_are_neither_set_nor_deleted(self, name):
         with pytest.raises(InvalidRequestError, match="kept by merge"):
             self.set_label(ScriptedSession(), 1, name)
         with pytest.raises(InvalidRequestError, match="kept by merge"):
-            ScriptedSession().run(marks.delete_label(None, transaction(), "a", name))
+            ScriptedSession().run(labels.delete_label(None, transaction(), "a", name))
 
 
 class TestForks:
     def forked(self, session, at=None):
-        return session.run(marks.fork(session, transaction(), "a", "b", at))
+        return session.run(forks.fork(session, transaction(), "a", "b", at))
 
     def test_it_is_one_commit_of_the_new_agent(self):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
@@ -103,7 +103,7 @@ class TestForks:
 def test_a_cursor_that_is_not_there_cannot_be_deleted():
     session = ScriptedSession(GetCursor=[wire.GetCursorResponse(cursor=wire.Cursor(version=3))])
     with pytest.raises(NotFoundError, match="'c'"):
-        session.run(marks.delete_cursor(session, transaction(), "c"))
+        session.run(subscription.delete_cursor(session, transaction(), "c"))
 
 
 @pytest.mark.parametrize("number", [-1, 1.5, True, 2**64])

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._merge.three_way import Choices, KeyValues, merge, union
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
-from statehouse.models.merge import Choices, KeyValues, merge, union
 
 leaves = st.sampled_from([ABSENT, None, 0, 1, True, 1.0, "a", [1], [1, 2], {"a": 1}])
 sides = st.builds(MergeConflict, st.just("k"), leaves, leaves, leaves)

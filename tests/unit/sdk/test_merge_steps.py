@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from statehouse._merge import steps as merge_steps
+from statehouse._merge.ancestry import ALL_KEYS, KeyRange
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_OPERATIONS_MAX, VALUE_BYTES_MAX
-from statehouse.models import merge_steps
-from statehouse.models.ancestry import ALL_KEYS, KeyRange
 from statehouse.models.merge import MergedKey
 
 from tests.unit.sdk.test_ancestry import ancestry

@@ -10,16 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
-from statehouse.models.events import (
-    CursorChange,
-    ForkChange,
-    LabelChange,
-    Metadata,
-    Operation,
-    Proof,
-    ReplayEvent,
-)
-from statehouse.models.proofs import (
+from statehouse._verify import (
     GENESIS,
     BodyError,
     Chain,
@@ -28,6 +19,15 @@ from statehouse.models.proofs import (
     check_event,
     check_events,
     leaves_out,
+)
+from statehouse.models.events import (
+    CursorChange,
+    ForkChange,
+    LabelChange,
+    Metadata,
+    Operation,
+    Proof,
+    ReplayEvent,
 )
 from statehouse.models.state import datetime_of_us
 from statehouse.testing import Server

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from statehouse._calls.subscription import SubscriptionReader
-from statehouse._calls.transaction import TransactionBuffer
+from statehouse._calls.transaction import BaseTransaction
 from statehouse._sync.transaction import Transaction
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse.errors import (
@@ -167,7 +167,7 @@ class TestAcknowledging:
 class TestInATransaction:
     def test_it_moves_with_what_is_written(self):
         session, reader = existing(state.CommitResponse(commit_ts=50, versions=[1, 4]))
-        tx = TransactionBuffer("other", None, None)
+        tx = BaseTransaction("other", None, None)
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
         assert reader.position == 5
@@ -178,14 +178,14 @@ class TestInATransaction:
 
     def test_it_does_not_move_with_what_is_dropped(self):
         _, reader = existing()
-        tx = TransactionBuffer("n", None, None)
+        tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         tx.abort()
         assert reader.position == 5
 
     def test_several_count_together(self):
         session, reader = existing(state.CommitResponse(commit_ts=50, versions=[4, 5]))
-        tx = TransactionBuffer("n", None, None)
+        tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         tx.acknowledge(reader, 9)
         tx.acknowledge(reader, 8)
@@ -197,7 +197,7 @@ class TestInATransaction:
 
     def test_another_reader_is_noticed(self):
         session, reader = existing(MOVED)
-        tx = TransactionBuffer("n", None, None)
+        tx = BaseTransaction("n", None, None)
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
         with pytest.raises(CursorMovedError) as raised:
@@ -207,7 +207,7 @@ class TestInATransaction:
     def test_another_conflict_is_told_as_what_it_is(self):
         other = Conflict("n", "b", "cursor c", 1, actual_version=2)
         session, reader = existing(refused(ConflictError("no", (other,))))
-        tx = TransactionBuffer("n", None, None)
+        tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         with pytest.raises(ConflictError) as raised:
             session.run(tx._commit(session))

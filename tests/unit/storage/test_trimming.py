@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from statehouse._verify import check_events
 from statehouse._wire.decode import event_of
-from statehouse.models.proofs import check_events
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.apply.retention.watermarks import sweep_of, trimmed_record
 from statehouse_server.core.errors import Reason, RequestError

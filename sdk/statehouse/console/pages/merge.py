@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 
 from statehouse import InvalidRequestError, StatehouseError, UnavailableError
+from statehouse._merge.three_way import union
 from statehouse.console.forms import metadata, read_form, seen
-from statehouse.models.merge import union
 
 if TYPE_CHECKING:
     from starlette.responses import Response

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse import values
+from statehouse._merge.ancestry import Ancestry, KeyRange, Part, label_name
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
-from statehouse.models.ancestry import KeyRange, Part, label_name
 from statehouse.models.diff import ABSENT
 from statehouse.models.events import LabelChange
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from statehouse.models.ancestry import Ancestry
-    from statehouse.models.merge import MergedKey
-
+from statehouse.models.merge import MergedKey
 
 _STEP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
 """A step ends at the key that reaches this; one value is at most a third of a transaction."""

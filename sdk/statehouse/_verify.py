@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Iterable
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse.models.events import ACTIONS, ErasureChange
-from statehouse.models.state import Model, bytes_of, us_of_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from statehouse.models.events import Metadata, Operation, Proof, ReplayEvent
-
+from statehouse.models.events import ACTIONS, ErasureChange, Metadata, Operation, Proof, ReplayEvent
+from statehouse.models.history import VerificationResult
+from statehouse.models.state import bytes_of, us_of_datetime
 
 _FORMATS: Final = (b"\x01", b"\x02")
 
@@ -135,24 +130,6 @@ class Chain:
             return f"its bytes are not those of commit_ts {commit_ts}"
         self.commit_ts, self.chain_hash = commit_ts, its_hash
         return None
-
-
-@dataclass(frozen=True, slots=True)
-class VerificationResult(Model):
-    """What a check of kept events came to; bad_commit_ts: the first that does not agree."""
-
-    events: int
-    through: int
-    chain_hash: bytes
-    bad_commit_ts: int | None = None
-    fault: str = ""
-    trimmed: int = 0
-    """Events of a `whole` record that a rule of retention has removed."""
-
-    @property
-    def ok(self) -> bool:
-        """Everything agrees."""
-        return self.bad_commit_ts is None
 
 
 def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> VerificationResult:
@@ -335,7 +312,7 @@ def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
             agent_id, key = "\0rules", bytes_of([mark.agent_prefix, mark.key_prefix]).decode()
             parts = [mark.versions, mark.duration_us]
         case "user":
-            tokens = [[one.token_id, one.digest, one.ends_at_us] for one in mark.tokens]
+            tokens = [[one.token_id, one.digest, one.expires_at_us] for one in mark.tokens]
             agent_id, key, parts = _ACCESS, f"user/{mark.name}", [list(mark.roles), tokens]
         case "role":
             agent_id, key = _ACCESS, f"role/{mark.name}"
@@ -346,5 +323,5 @@ def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
                 parts = {"grants": parts, "quota": quota}
         case _:
             agent_id, key = _ACCESS, f"ban/{mark.owner or mark.serial}"
-            parts = mark.began_before_s if mark.owner else None
+            parts = mark.issued_before_s if mark.owner else None
     return agent_id, key, b"" if is_gone else bytes_of(parts)

@@ -8,13 +8,10 @@ which AGENT is contained. A merge of some keys only is kept as `merged-keys/[AGE
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from statehouse.models.history import Label, Lineage
-
+from statehouse.models.history import Label, Lineage
 
 MERGED: Final = "merged/"
 MERGED_KEYS: Final = "merged-keys/"

@@ -1,0 +1,67 @@
+"""Reads and changes users and roles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from statehouse_proto.v2 import access_pb2
+
+from statehouse import errors
+from statehouse._calls import reads
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
+from statehouse.models.auth import Access, RoleChange, User, UserChange
+
+_PAUSE_S: Final = 0.25
+_ATTEMPTS_MAX: Final = 8
+
+
+async def access(session: Session) -> Access:
+    """All users and roles."""
+    return await reads.model(session, access_pb2.ListAccessRequest(), Access)
+
+
+async def set_role(session: Session, tx: BaseTransaction, role: RoleChange) -> int:
+    """Makes, changes or removes a role; returns the commit_ts."""
+    if role.deleted:
+        found = await access(session)
+        if not any(one.name == role.name and one.commit_ts for one in found.roles):
+            raise errors.NotFoundError(f"there is no role {role.name!r} to remove")
+    tx._mark("", role)
+    return await committed(session, tx, f"the change of role {role.name!r}", "look at it")
+
+
+async def change_user(
+    session: Session,
+    begin: Callable[[], BaseTransaction],
+    name: str,
+    change: Callable[[User | None], UserChange],
+) -> int:
+    """Sets a user to what `change` makes of it, whoever else changes it now; returns the commit_ts.
+
+    change: gets None if there is no such user.
+    """
+    # A removed user is in no list, but its version goes on: the first conflict tells it.
+    last_version = 0
+    for attempt in range(_ATTEMPTS_MAX):
+        if attempt:
+            await session.sleep(_PAUSE_S * session.jitter())
+        user = next((one for one in (await access(session)).users if one.name == name), None)
+        tx = begin()
+        tx._mark("", change(user), if_version=user.version if user else last_version)
+        try:
+            return await committed(session, tx, f"the change of user {name!r}", "look at it")
+        except errors.ConflictError as error:
+            last_version = max((one.actual_version for one in error.conflicts), default=0)
+    raise errors.ConflictError(f"others change user {name!r} all the time; nothing was written")
+
+
+async def owner_of(session: Session, token_id: str) -> str:
+    """The user of a token; raises NotFoundError."""
+    for user in (await access(session)).users:
+        if any(token.token_id == token_id for token in user.tokens):
+            return user.name
+    raise errors.NotFoundError(
+        f"no user has a token {token_id!r:.80}; `statehousectl access show` lists them"
+    )

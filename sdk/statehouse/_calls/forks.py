@@ -1,0 +1,25 @@
+"""Creates forks."""
+
+from __future__ import annotations
+
+from statehouse._calls import history
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
+from statehouse._wire import requests
+from statehouse.models.events import (
+    ForkChange,
+)
+from statehouse.models.history import ForkPoint
+from statehouse.models.state import At
+
+
+async def fork(
+    session: Session, tx: BaseTransaction, agent_id: str, new_agent_id: str, at: At | None
+) -> ForkPoint:
+    """Makes a new agent with the state of another one."""
+    requests.checked_name(new_agent_id, "new_agent_id")
+    point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
+    tx._mark(new_agent_id, ForkChange(agent_id, point.commit_ts))
+    what = f"the fork {new_agent_id!r} of {agent_id!r}"
+    forked_at = await committed(session, tx, what, f"look at lineage({new_agent_id!r})")
+    return ForkPoint(new_agent_id, agent_id, point.commit_ts, forked_at)

@@ -1,0 +1,38 @@
+"""Sets and deletes labels."""
+
+from __future__ import annotations
+
+from statehouse import errors
+from statehouse._calls import history
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
+from statehouse._wire import requests
+from statehouse.models.events import (
+    LabelChange,
+)
+from statehouse.models.state import At
+
+
+async def set_label(
+    session: Session, tx: BaseTransaction, agent_id: str, name: str, at: At | None
+) -> int:
+    """Sets a label; returns the commit_ts that it names."""
+    requests.checked_own_label(name)
+    point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
+    if point.commit_ts == 0:
+        raise errors.InvalidRequestError(
+            f"label {name!r} would name the empty beginning; commit something first, or name a"
+            " point from commit_ts 1 on"
+        )
+    tx.label(agent_id, name, point.commit_ts)
+    await committed(session, tx, f"label {name!r}", "set it again: that does no harm")
+    return point.commit_ts
+
+
+async def delete_label(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
+    """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
+    tx._mark(agent_id, LabelChange(requests.checked_own_label(name), 0))
+    try:
+        return await committed(session, tx, f"the deletion of label {name!r}", "look at it")
+    except errors.NotFoundError as error:
+        raise errors.LabelNotFoundError(str(error)) from None

@@ -1,0 +1,30 @@
+"""Lists and previews retention rules, and removes agents."""
+
+from __future__ import annotations
+
+from statehouse_proto.v2 import history_pb2 as wire
+
+from statehouse._calls import reads
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
+from statehouse._wire import decode
+from statehouse.models.events import (
+    RemovalChange,
+)
+from statehouse.models.retention import RetentionPreview, RetentionRule
+
+
+async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> int:
+    """Removes an agent with all its keys; returns the commit_ts."""
+    tx._mark(agent_id, RemovalChange())
+    return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
+
+
+async def rules(session: Session, request: wire.ListRulesRequest) -> list[RetentionRule]:
+    """The rules of a namespace."""
+    return list(decode.as_read((await reads.ask(session, request)).rules))
+
+
+async def preview_rule(session: Session, request: wire.PreviewRuleRequest) -> RetentionPreview:
+    """What a rule would remove."""
+    return decode.facts_of(RetentionPreview, (await session.collect(request))[-1])
