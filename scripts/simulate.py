@@ -30,8 +30,8 @@ sys.path[:0] = [str(ROOT), *(str(ROOT / name) for name in ("cluster", "statehous
 from tests.simulation.known_seeds import seed_of  # noqa: E402
 from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402
 from tests.simulation.options import draw  # noqa: E402
-from tests.simulation.scripted import SCRIPTS, played  # noqa: E402
-from tests.simulation.summary import summed  # noqa: E402
+from tests.simulation.scenarios import SCENARIOS, run_scenario  # noqa: E402
+from tests.simulation.summary import summarize  # noqa: E402
 from tests.simulation.world import Report, World  # noqa: E402
 
 
@@ -46,11 +46,11 @@ def main() -> int:
         )
     # pysyncobj logs warnings under mutants, which the checker reports more precisely.
     logging.disable(logging.CRITICAL)
-    if arguments.mutant in SCRIPTS:
+    if arguments.mutant in SCENARIOS:
         with mutation(arguments.mutant):
-            violation = played(arguments.mutant)
+            violation = run_scenario(arguments.mutant)
         if violation:
-            print(f"script: {violation}")
+            print(f"scenario: {violation}")
             return 1
     return _run(arguments)
 
@@ -68,7 +68,7 @@ def _run(arguments: argparse.Namespace) -> int:
                 print(f"seed {report.seed}: {report.virtual_s:.1f} s, trace {report.trace}")
             if report.violation:
                 break
-    summary = summed(reports)
+    summary = summarize(reports)
     print(summary.line(time.monotonic() - started))
     print(f"reached: {summary.reached()}")
     if arguments.verbose:
@@ -81,7 +81,7 @@ def _run(arguments: argparse.Namespace) -> int:
         print(f"again: {_command(failed.seed, arguments)}")
         return 1
     # The coverage minimums apply neither to deliberately shortened runs nor to mutants.
-    missing = [] if arguments.seconds or arguments.mutant else summary.too_little()
+    missing = [] if arguments.seconds or arguments.mutant else summary.coverage_gaps()
     for what in missing:
         print(f"too little: {what}")
     return 1 if missing else 0

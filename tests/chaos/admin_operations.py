@@ -146,7 +146,9 @@ def add(cluster: Cluster, node: Node) -> None:
 def remove(cluster: Cluster, node: Node) -> None:
     """Remove a member, retrying until it is no longer a voter."""
     cluster.wait_until(
-        lambda: _changed(cluster, node, lambda c: c.cluster.remove_member(node.name), should_vote=False),
+        lambda: _changed(
+            cluster, node, lambda c: c.cluster.remove_member(node.name), should_vote=False
+        ),
         f"{node.name} was not removed",
         CHANGE_TIMEOUT_S,
     )

@@ -1,7 +1,7 @@
-"""Programs that book a slot if they see that nobody has: at most one may get each.
+"""Clients that book a slot if it looks free. At most one may get each slot.
 
-What they see may be old, from whichever node. Only the check of the range at the commit keeps them
-from booking twice.
+They read from any node, so what they see may be stale. Only the range precondition of the commit
+prevents a double booking.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec
 from statehouse_server.core.model import (
     Committed,
@@ -18,23 +19,22 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
+from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
 
 if TYPE_CHECKING:
-    from statehouse_cluster.interfaces import Outcome
-    from statehouse_server.storage.views import StateView
-
     from tests.simulation.world import World
+
 
 _AGENT = "room"
 _BOOKERS = 3
-_SLOTS_A_SECOND = 1
+_SLOTS_PER_SECOND = 1
 
 
 class Bookings:
-    """All programs that book, and what they were told."""
+    """All booking clients."""
 
     def __init__(self, world: World) -> None:
         count = _BOOKERS if world.options.bookings else 0
@@ -42,10 +42,10 @@ class Bookings:
 
     def begin(self) -> None:
         for booker in self._bookers:
-            booker.rest()
+            booker.schedule()
 
-    def judge(self, view: StateView) -> None:
-        """Raises Violation if a slot is booked twice, or somebody has not what he was told."""
+    def check(self, view: StateView) -> None:
+        """Raise Violation if a slot is booked twice, or an acknowledged booking is missing."""
         slots: dict[str, str] = {}
         for key in view.keys(NAMESPACE, _AGENT):
             if key is None:
@@ -57,7 +57,7 @@ class Bookings:
         for booker in self._bookers:
             for slot in booker.booked:
                 if slots.get(slot) != booker.name:
-                    raise Violation(f"{booker.name} was told that slot {slot} is booked")
+                    raise Violation(f"{booker.name} booked slot {slot}, but the booking is missing")
 
 
 class _Booker:
@@ -69,9 +69,9 @@ class _Booker:
         self._client_id = b"booker%010d" % number
         self._sequence = 0
         self._slots: dict[str, str] = {}
-        """By transaction."""
+        """Slots by transaction id."""
 
-    def rest(self) -> None:
+    def schedule(self) -> None:
         world = self._world
         world.at(world.now + self._random.uniform(0.05, 0.5), self._act)
 
@@ -80,15 +80,15 @@ class _Booker:
         if world.is_healed:
             return
         running = [node for node in world.nodes.values() if node.engine is not None]
-        leading = [node for node in running if node.engine and node.engine.is_ready()]
-        if leading:
-            slot = f"{int(world.now * _SLOTS_A_SECOND):06}"
+        leaders = [node for node in running if node.engine and node.engine.is_ready()]
+        if leaders:
+            slot = f"{int(world.now * _SLOTS_PER_SECOND):06}"
             with self._random.choice(running).machine.view() as view:
                 taken = any(view.keys(NAMESPACE, _AGENT, f"{slot}/"))
                 seen_at = view.commit_ts
             if not taken:
-                self._book(leading[0], slot, seen_at)
-        self.rest()
+                self._book(leaders[0], slot, seen_at)
+        self.schedule()
 
     def _book(self, leader: object, slot: str, seen_at: int) -> None:
         self._sequence += 1
@@ -112,10 +112,10 @@ class _Ticket:
         self._booker = booker
         self._slot = slot
 
-    def ended(self, _node: object, outcome: Outcome) -> None:
+    def on_outcome(self, _node: object, outcome: Outcome) -> None:
         if outcome.error is not None:
             return
         done = isinstance(outcome.result, Committed)
-        self._booker._world.count(f"booking: {'done' if done else 'refused'}")
+        self._booker._world.count(f"booking: {'done' if done else 'rejected'}")
         if done:
             self._booker.booked.append(self._slot)

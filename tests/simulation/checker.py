@@ -1,51 +1,48 @@
-"""What must be true of the cluster as a whole, whatever happens to it.
+"""Checks Raft's safety properties across the whole cluster while it runs.
 
-It sees what an outsider would want to know of every node: who leads in which term, what was applied
-at which index, what clients were answered. The first thing that cannot be is raised as Violation.
-What clients saw of the data is judged at the end of a run, by tests/checkers.
+The checker observes the leader of each term, the entry applied at each index, and the responses
+that clients get. It raises Violation at the first contradiction. The data that clients read is
+checked at the end of a run, by tests/checkers.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
-from statehouse_cluster.raft.configuration import decode_configuration
+from statehouse_cluster.interfaces import Entry, Position
+from statehouse_cluster.raft.configuration import Configuration, decode_configuration
+from statehouse_cluster.raft.log import RaftLog
 from statehouse_server.core import codec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from statehouse_cluster.interfaces import Entry, Position
-    from statehouse_cluster.raft.configuration import Configuration
-    from statehouse_cluster.raft.log import RaftLog
 
 
 class Violation(Exception):
-    """A promise of consensus was broken."""
+    """A guarantee of the cluster was violated."""
 
 
 def submissions_of(payload: bytes) -> Sequence[bytes]:
-    """The commands that share a log entry."""
+    """Return the commands in one log entry."""
     return codec.decode_group(payload).submissions
 
 
 class Checker:
-    """The one history that all nodes must share, and the answers given about it.
+    """The single history that all nodes and all responses must agree with.
 
-    commands_of: takes the payload of a log entry apart.
+    Args:
+        commands_of: Splits the payload of a log entry into commands.
     """
 
     def __init__(self, commands_of: Callable[[bytes], Sequence[bytes]] = submissions_of) -> None:
         self.frontier = 0
-        """The highest commit_ts that any client was answered with."""
+        """The highest commit_ts that any client has seen."""
         self.terms: dict[int, str] = {}
-        """Term to the one who led in it."""
+        """The leader of each term."""
         self.furthest = (0, 0, 0)
-        """Index and term of the last entry applied anywhere, and a term it was committed by."""
+        """Index and term of the last entry applied anywhere, and a term in which it was committed.
+        """
         self.head_at: dict[int, object] = {}
-        """Index to the state of whoever had applied just so far."""
+        """The state after applying each index."""
         self.removed_uuids: set[str] = set()
-        """Disks that a committed change has removed."""
+        """The UUIDs that committed changes have removed."""
         self.clock: Callable[[], float] = lambda: 0.0
         self.applied_at: dict[int, float] = {}
         """When an entry was first applied, by its index."""
@@ -54,39 +51,39 @@ class Checker:
         self._term_at: dict[int, int] = {0: 0}
         self._configurations: dict[int, Configuration] = {}
         self._votes: dict[tuple[str, int], str] = {}
-        self._once: dict[bytes, str] = {}
-        """Commands that are proposed once and never again, and what became of them."""
+        self._statuses: dict[bytes, str] = {}
+        """The status of each command that is never retried."""
 
-    # -- What nodes do
+    # -- Node events
 
-    def leads(self, name: str, term: int, log: RaftLog) -> bool:
-        """A node leads; says whether this is the first time it is seen to in this term."""
-        before = self.terms.get(term)
-        if before is None:
+    def elected(self, name: str, term: int, log: RaftLog) -> bool:
+        """Check Election Safety. Returns True the first time that a term's leader is seen."""
+        previous = self.terms.get(term)
+        if previous is None:
             self.terms[term] = name
-            self._must_hold_all(name, term, log)
-        elif before != name:
-            raise Violation(f"{before} and {name} both lead in term {term}")
-        return before is None
+            self._check_completeness(name, term, log)
+        elif previous != name:
+            raise Violation(f"{previous} and {name} are both leaders in term {term}")
+        return previous is None
 
-    def _must_hold_all(self, name: str, term: int, log: RaftLog) -> None:
-        """What was committed by an earlier term is in the log of every later leader."""
+    def _check_completeness(self, name: str, term: int, log: RaftLog) -> None:
+        """Check Leader Completeness: a leader has the entries committed in earlier terms."""
         index, entry_term, committed_by = self.furthest
         if committed_by < term and log.first_index <= index and not log.contains(index, entry_term):
             raise Violation(
-                f"{name} leads in term {term} without the committed entry {index} of term "
+                f"{name} is the leader in term {term} but lacks committed entry {index} of term "
                 f"{entry_term}"
             )
 
     def voted(self, name: str, term: int, candidate: str) -> None:
-        """A node gives its vote, a candidate to itself."""
-        before = self._votes.setdefault((name, term), candidate)
-        if before != candidate:
-            raise Violation(f"{name} votes for {before} and for {candidate} in term {term}")
+        """Check that a node votes at most once per term. A candidate votes for itself."""
+        previous = self._votes.setdefault((name, term), candidate)
+        if previous != candidate:
+            raise Violation(f"{name} votes for {previous} and for {candidate} in term {term}")
 
     def started(self, name: str, term: int, vote: str | None) -> None:
-        """A node starts with this term and vote on its disk."""
-        latest = max((of for who, of in self._votes if who == name), default=0)
+        """Check that a restarted node still has its last term and vote."""
+        latest = max((vote_term for voter, vote_term in self._votes if voter == name), default=0)
         if latest > term or (latest == term and latest and self._votes[name, latest] != vote):
             raise Violation(
                 f"{name} voted for {self._votes[name, latest]} in term {latest}, and starts with "
@@ -94,7 +91,7 @@ class Checker:
             )
 
     def applied(self, name: str, entry: Entry) -> None:
-        """A node is about to apply an entry."""
+        """Check State Machine Safety: all nodes apply the same entry at an index."""
         first = self._entries.get(entry.index)
         if first is None:
             self._entries[entry.index] = entry.term, entry.payload
@@ -108,21 +105,21 @@ class Checker:
             )
 
     def entries(self) -> Iterator[tuple[int, bytes]]:
-        """Yields index and payload of all that was applied anywhere, in order."""
+        """Yield the index and payload of every entry applied anywhere, in order."""
         for index in sorted(self._entries):
             yield index, self._entries[index][1]
 
     def _first_applied(self, name: str, command: bytes) -> None:
-        fate = self._once.get(command)
-        if fate == "proposed":
-            self._once[command] = "applied"
-        elif fate == "applied":
+        status = self._statuses.get(command)
+        if status == "proposed":
+            self._statuses[command] = "applied"
+        elif status == "applied":
             raise Violation(f"{command!r} is applied a second time, by {name}")
-        elif fate == "refused":
-            raise Violation(f"{command!r} was refused for certain, yet {name} applies it")
+        elif status == "rejected":
+            raise Violation(f"{command!r} was definitely rejected, but {name} applies it")
 
     def reached(self, name: str, position: Position, head: object) -> None:
-        """A node has applied everything up to a position, and its state is `head`."""
+        """Check that all nodes have the same state after applying the same index."""
         term = self._term_at.setdefault(position.index, position.term)
         if term != position.term:
             raise Violation(
@@ -137,7 +134,7 @@ class Checker:
             )
 
     def configured(self, name: str, index: int, configuration: Configuration) -> None:
-        """The configuration a node holds to be committed, having applied up to `index`."""
+        """Check that all nodes have the same configuration after applying the same index."""
         first = self._configurations.setdefault(index, configuration)
         if first != configuration:
             raise Violation(
@@ -145,48 +142,45 @@ class Checker:
                 f"another node {sorted(first.names)}"
             )
 
-    def knows(self, name: str, known: int, level: int) -> None:
-        """A node has a cluster's feature level in its log."""
+    def supports(self, name: str, known: int, level: int) -> None:
+        """Check that a node supports the feature level in its log."""
         if level > known:
-            raise Violation(
-                f"{name} stores entries of level {level}, and its program knows {known}"
-            )
+            raise Violation(f"{name} stores entries of level {level}, but supports only {known}")
 
-    def committed_configuration(self, blob: bytes) -> None:
-        """Some node applies this configuration."""
-        self.removed_uuids.update(decode_configuration(blob).removed)
+    def committed_configuration(self, encoded: bytes) -> None:
+        """Record the removals in a configuration that a node applies."""
+        self.removed_uuids.update(decode_configuration(encoded).removed)
 
     def removed(self, name: str, uuid: str) -> None:
-        """A node takes itself for removed, which ends it for ever."""
+        """Check that a node that considers itself removed really was removed."""
         if uuid not in self.removed_uuids:
-            raise Violation(f"{name} takes itself for removed, yet no committed change removed it")
+            raise Violation(f"{name} considers itself removed, but no committed change removed it")
 
-    def old_copy(self, name: str, *, is_one: bool) -> None:
-        """A node takes its disk for an older copy, which ends it for ever."""
-        if not is_one:
-            raise Violation(f"{name} takes its disk for an older copy, and it is none")
+    def rolled_back(self, name: str, *, is_copy: bool) -> None:
+        """Check that a node that considers its disk rolled back really was rolled back."""
+        if not is_copy:
+            raise Violation(f"{name} wrongly considers its disk rolled back")
 
-    # -- What clients are answered
+    # -- Client events
 
     def proposed_once(self, command: bytes) -> None:
-        """This command will never be proposed again."""
-        self._once[command] = "proposed"
+        """Record a command that will not be retried."""
+        self._statuses[command] = "proposed"
 
-    def refused(self, command: bytes) -> None:
-        """A definite no: from now on nobody may apply it, and nobody has."""
-        if self._once[command] == "applied":
-            raise Violation(f"{command!r} was refused for certain, yet it is applied")
-        self._once[command] = "refused"
+    def rejected(self, command: bytes) -> None:
+        """Record a definite rejection. The command must never be applied."""
+        if self._statuses[command] == "applied":
+            raise Violation(f"{command!r} was definitely rejected, but it is applied")
+        self._statuses[command] = "rejected"
 
     def acknowledged(self, commit_ts: int) -> None:
-        """A client knows of this commit_ts from now on."""
+        """Record that a client has seen this commit_ts."""
         self.frontier = max(self.frontier, commit_ts)
 
     def read(self, name: str, needed: int, served_at: int) -> None:
-        """A linearizable read speaks for `served_at`; `needed` was known when it was asked."""
+        """Check that a linearizable read includes `needed`, which was known when it started."""
         if served_at < needed:
             raise Violation(
-                f"a read at {name} speaks for commit_ts {served_at}, {needed} was known before it "
-                "began"
+                f"{name} served a read at commit_ts {served_at}, but {needed} was already known"
             )
         self.acknowledged(served_at)

@@ -1,17 +1,23 @@
-"""Clients that know no SDK: what they request, and what the answers promise.
+"""Clients that submit requests directly to a node, without the SDK.
 
-A request goes to a node that believes to lead, or now and then to any, and is never repeated. So a
-definite no can be held against the log: nobody may ever apply that command. Everything a client
-learns goes to the checker and to the history; a request whose node ended stays open, as a lost
-connection would leave it.
+A request usually goes to a node that considers itself the leader, and is never retried. So a
+definite rejection can be checked against the log: no node may ever apply that command. Every
+response is passed to the checker and recorded in the history. If the node stops, the outcome
+remains unknown, as after a lost connection.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from statehouse_cluster.interfaces import NotLeaderError, OutcomeUnknownError, OverloadedError
+from statehouse_cluster.interfaces import (
+    NotLeaderError,
+    Outcome,
+    OutcomeUnknownError,
+    OverloadedError,
+)
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import (
@@ -28,19 +34,17 @@ from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE, row_of, rows_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_cluster.interfaces import Outcome
-
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
 
 @dataclass(eq=False)
 class Request:
-    """One request of a client, and the ticket by which its node ends it.
+    """One client request, which is also its ticket.
 
-    `operation`: goes into the history; `needed`: the commit_ts a read must have come to.
+    Attributes:
+        operation: Recorded in the history.
+        needed: The commit_ts that a read must include.
     """
 
     clients: Clients
@@ -51,36 +55,36 @@ class Request:
     needed: int = 0
     then: Callable[[Outcome], None] | None = None
 
-    def ended(self, node: SimulatedNode, outcome: Outcome) -> None:
-        self.clients.ended(node, self, outcome)
+    def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
+        self.clients.on_outcome(node, self, outcome)
 
 
 class Clients:
-    """All requests that are not answered yet, by node."""
+    """The outstanding requests, and the node that each was sent to."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._number = 0
         self._client_id = b""
-        self._born_at = 0
+        self._started_at = 0
         self._sequence = 0
         self._renew()
         self.open: dict[Request, SimulatedNode] = {}
 
-    def some_requests(self) -> None:
-        """A burst of writes or reads, to one node."""
-        node = self._somebody()
+    def send_burst(self) -> None:
+        """Send a burst of writes and reads to one node."""
+        node = self._pick_node()
         if node is None:
             return
         random, options = self._world.random, self._world.options
         for _ in range(random.randint(1, options.burst)):
-            if random.random() < options.read_share:
+            if random.random() < options.read_fraction:
                 self.read(node)
             else:
                 self.write(node)
 
     def write(self, node: SimulatedNode) -> Request:
-        """One key, or now and then a delete."""
+        """Write one key, or occasionally delete it."""
         random = self._world.random
         client = self._next_client("w")
         key = random.choice(KEYS)
@@ -99,12 +103,12 @@ class Clients:
         )
         self._world.history.append(operation)
         self._world.checker.proposed_once(request.command)
-        self._ask(node, request)
+        self._track(node, request)
         node.requests.append(lambda engine: engine.propose_all([(request.command, request)]))
         return request
 
     def read(self, node: SimulatedNode) -> Request:
-        """One key, or now and then all of them."""
+        """Read one key, or occasionally scan all of them."""
         client, now_ns = self._next_client("r"), self._world.now_ns
         operation: Get | Scan
         if self._world.random.random() < 0.9:
@@ -113,67 +117,67 @@ class Clients:
         else:
             operation = Scan(client=client, called_at_ns=now_ns, prefix="")
         request = Request(self, "read", operation=operation, needed=self._world.checker.frontier)
-        self._ask(node, request)
+        self._track(node, request)
         node.reads.append(lambda engine: engine.read([request]))
         return request
 
     def change(
         self, node: SimulatedNode, kind: str, then: Callable[[Outcome], None] | None = None
     ) -> Request:
-        """For a membership change or a transfer, which the caller puts to the engine itself."""
+        """Track a membership change or transfer that the caller submits to the engine."""
         request = Request(self, kind, then=then)
-        self._ask(node, request)
+        self._track(node, request)
         return request
 
-    def ended(self, node: SimulatedNode, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, node: SimulatedNode, request: Request, outcome: Outcome) -> None:
         if request not in self.open:
-            raise Violation(f"{node.name} answers a request twice, or one that nobody made")
+            raise Violation(f"{node.name} responded twice, or to an unknown request")
         del self.open[request]
-        word = _word(outcome)
-        self._world.count(f"{request.kind}: {word}")
-        self._world.trace(node.name, request.kind, request.command, word)
+        result_name = _outcome_name(outcome)
+        self._world.count(f"{request.kind}: {result_name}")
+        self._world.trace(node.name, request.kind, request.command, result_name)
         if request.kind == "write":
-            self._write_ended(request, outcome)
+            self._on_write_outcome(request, outcome)
         elif request.kind == "read":
-            self._read_ended(node, request, outcome)
+            self._on_read_outcome(node, request, outcome)
         elif request.then is not None:
             request.then(outcome)
 
-    def node_ended(self, node: SimulatedNode) -> None:
+    def on_node_stopped(self, node: SimulatedNode) -> None:
         for request in [request for request, server in self.open.items() if server is node]:
             del self.open[request]
-            self._world.count(f"{request.kind}: its node ended")
+            self._world.count(f"{request.kind}: node stopped")
 
-    def _write_ended(self, request: Request, outcome: Outcome) -> None:
-        checker, operation, answer = self._world.checker, request.operation, outcome.result
+    def _on_write_outcome(self, request: Request, outcome: Outcome) -> None:
+        checker, operation, result = self._world.checker, request.operation, outcome.result
         if isinstance(outcome.error, OutcomeUnknownError):
             return
         operation.returned_at_ns = self._world.now_ns
-        if outcome.error is None and isinstance(answer, Committed):
+        if outcome.error is None and isinstance(result, Committed):
             operation.outcome = OK
-            operation.commit_ts, operation.versions = answer.commit_ts, answer.versions
-            checker.acknowledged(answer.commit_ts)
-        elif outcome.error is None and isinstance(answer, Rejected):
-            # The cluster has forgotten this client: nothing was written, and it needs a new id.
+            operation.commit_ts, operation.versions = result.commit_ts, result.versions
+            checker.acknowledged(result.commit_ts)
+        elif outcome.error is None and isinstance(result, Rejected):
+            # The client's session expired: nothing was written, and it needs a new id.
             operation.outcome = FAILED
-            if answer.reason != Reason.OP_ID_EXPIRED:
-                raise Violation(f"a write was refused: {answer}")
-            self._world.mark("client forgotten by the cluster")
+            if result.reason != Reason.OP_ID_EXPIRED:
+                raise Violation(f"a write was rejected: {result}")
+            self._world.mark("client session expired")
             if request.client_id == self._client_id:
                 self._renew()
         elif isinstance(outcome.error, NotLeaderError | OverloadedError):
             operation.outcome = FAILED
-            checker.refused(request.command)
+            checker.rejected(request.command)
         else:
             raise Violation(f"a write ended with {outcome.error!r}")
 
-    def _read_ended(self, node: SimulatedNode, request: Request, outcome: Outcome) -> None:
+    def _on_read_outcome(self, node: SimulatedNode, request: Request, outcome: Outcome) -> None:
         if isinstance(outcome.error, NotLeaderError):
             return
         if outcome.error is not None:
             raise Violation(f"a read ended with {outcome.error!r}")
         if node.awaits_disk:
-            self._world.mark("read served while the disk wrote")
+            self._world.mark("read served during a disk write")
         if node.machine.position().index < outcome.result:
             raise Violation(f"{node.name} serves a read at {outcome.result}, not applied yet")
         operation = request.operation
@@ -195,35 +199,35 @@ class Clients:
         self._sequence += 1
         transaction = Transaction(self._client_id, self._sequence, txn_id, (operation,))
         encoded = codec.encode_transaction(transaction)
-        # Many are under way at once, so none is acknowledged but what is long gone.
+        # Many requests are in flight at once, so acknowledge only very old ones.
         return codec.encode_submission(
-            Submission(self._born_at, max(self._sequence - 10_000, 0), encoded)
+            Submission(self._started_at, max(self._sequence - 10_000, 0), encoded)
         )
 
     def _renew(self) -> None:
         self._client_id = b"plain%011d" % self._number
-        self._born_at = self._world.checker.frontier
+        self._started_at = self._world.checker.frontier
         self._sequence = 0
 
     def _next_client(self, kind: str) -> str:
         self._number += 1
         return f"{kind}{self._number}"
 
-    def _ask(self, node: SimulatedNode, request: Request) -> None:
+    def _track(self, node: SimulatedNode, request: Request) -> None:
         self.open[request] = node
         node.wake(self._world.now)
 
-    def _somebody(self) -> SimulatedNode | None:
+    def _pick_node(self) -> SimulatedNode | None:
         up = [node for node in self._world.nodes.values() if node.is_up]
-        leading = [node for node in up if node.engine is not None and node.engine.is_leader()]
-        choices = leading if leading and self._world.random.random() < 0.95 else up
-        # Most clients wait until they hear of a leader.
-        if not choices or (not leading and self._world.random.random() < 0.8):
+        leaders = [node for node in up if node.engine is not None and node.engine.is_leader()]
+        choices = leaders if leaders and self._world.random.random() < 0.95 else up
+        # Most clients wait until there is a leader.
+        if not choices or (not leaders and self._world.random.random() < 0.8):
             return None
         return self._world.random.choice(choices)
 
 
-def _word(outcome: Outcome) -> str:
+def _outcome_name(outcome: Outcome) -> str:
     if outcome.error is not None:
         return type(outcome.error).__name__
-    return "refused" if isinstance(outcome.result, Rejected) else "done"
+    return "rejected" if isinstance(outcome.result, Rejected) else "done"

@@ -1,4 +1,4 @@
-"""Fixtures for tests that play scripts, with or without a guard."""
+"""Fixtures for tests that run scripted scenarios."""
 
 import logging
 
@@ -7,21 +7,21 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _quiet():
-    """The library shouts about what these scripts make it do."""
+    """Silence the errors that pysyncobj logs during these scenarios."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
 
 
 @pytest.fixture
-def play():
-    """Plays a script on a stage made of the given kind, and closes the stage afterwards."""
-    stages = []
+def make_cluster():
+    """Return a factory for scripted clusters, and close them after the test."""
+    clusters = []
 
-    def on(kind, names, **settings):
-        stages.append(kind(names, **settings))
-        return stages[-1]
+    def create(cluster_type, names, **settings):
+        clusters.append(cluster_type(names, **settings))
+        return clusters[-1]
 
-    yield on
-    for stage in stages:
-        stage.close()
+    yield create
+    for cluster in clusters:
+        cluster.close()

@@ -1,13 +1,13 @@
-"""What is done to a simulated cluster while it works, and how often.
+"""Schedules faults, and injects those that affect processes, disks and clocks.
 
-Each kind of fault comes at the rate that the options of the seed give it, until the world is
-healed. This file schedules them and does what befalls processes, disks and clocks; what befalls the
-network is in network_faults.py, the changes of members are in member_faults.py.
+Each kind of fault occurs at the rate that the seed's options give it, until the cluster is healed.
+Network faults are in network_faults.py and membership changes in member_faults.py.
 """
 
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from tests.simulation.member_faults import MemberFaults
@@ -16,10 +16,9 @@ from tests.simulation.options import FAULTS
 from tests.simulation.targets import Targets
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
+
 
 _HOUR_US = 3_600_000_000
 
@@ -33,15 +32,15 @@ class Faults:
         self._targets = Targets(world)
         self._kinds: dict[str, Callable[[], None]] = {
             "kill": self._kill,
-            "kill of all": self._kill_of_all,
+            "kill all": self._kill_all,
             "power loss": self._power_loss,
-            "power loss of all": self._power_loss_of_all,
+            "power loss everywhere": self._power_loss_everywhere,
             "crash at an operation": self._crash_at_operation,
             "crash in an install": self._crash_in_install,
             "disk error": self._disk_error,
             "failing sync": self._failing_sync,
             "full disk": self._full_disk,
-            "no room for writes": self._no_room,
+            "low disk space": self._low_disk_space,
             "slow disk": self._slow_disk,
             "pause": self._pause,
             "clock jump": self._clock_jump,
@@ -49,7 +48,7 @@ class Faults:
             **MemberFaults(world, self._targets).kinds,
         }
         if set(self._kinds) != set(FAULTS):
-            raise ValueError("the options name other kinds of faults")
+            raise ValueError("the fault kinds differ from options.FAULTS")
 
     def begin(self) -> None:
         for kind in self._world.options.rates:
@@ -57,9 +56,9 @@ class Faults:
 
     def _schedule(self, kind: str) -> None:
         delay_s = self._random.expovariate(self._world.options.rates[kind])
-        self._world.at(self._world.now + delay_s, lambda: self._strike(kind))
+        self._world.at(self._world.now + delay_s, lambda: self._inject(kind))
 
-    def _strike(self, kind: str) -> None:
+    def _inject(self, kind: str) -> None:
         if self._world.is_healed:
             return
         self._world.count(f"fault: {kind}")
@@ -70,41 +69,41 @@ class Faults:
     # -- Processes
 
     def _kill(self) -> None:
-        self._for_one(lambda node: self._end(node, node.end))
+        self._on_random_node(lambda node: self._stop_and_restart(node, node.kill))
 
-    def _kill_of_all(self) -> None:
+    def _kill_all(self) -> None:
         for node in self._targets.up():
-            self._end(node, node.end)
+            self._stop_and_restart(node, node.kill)
 
     def _power_loss(self) -> None:
-        self._for_one(lambda node: self._end(node, node.lose_power))
+        self._on_random_node(lambda node: self._stop_and_restart(node, node.lose_power))
 
-    def _power_loss_of_all(self) -> None:
+    def _power_loss_everywhere(self) -> None:
         for node in self._targets.up():
-            self._end(node, node.lose_power)
+            self._stop_and_restart(node, node.lose_power)
 
     def _pause(self) -> None:
-        self._for_one(lambda node: node.pause(self._until()))
+        self._on_random_node(lambda node: node.pause(self._until()))
 
     def _clock_jump(self) -> None:
-        """An administrator sets the clock right, or wrong, by minutes or by hours."""
+        """Move a node's wall clock forward or back by up to a few hours."""
 
         def jump(node: SimulatedNode) -> None:
             node.clock_ahead_us += int(self._random.uniform(-2.0, 2.5) * _HOUR_US)
 
-        self._for_one(jump)
+        self._on_random_node(jump)
 
     # -- Disks
 
     def _crash_at_operation(self) -> None:
-        self._for_one(
+        self._on_random_node(
             lambda node: node.disk.files.crash_at(
                 node.disk.files.operation_count + self._random.randint(1, 60)
             )
         )
 
     def _crash_in_install(self) -> None:
-        """At whoever installs a snapshot next: it may be anyone."""
+        """Arm every node, since any of them may install the next snapshot."""
         for node in self._targets.up():
             node.crash_in_install = self._random.choice(("before", "between", "after"))
 
@@ -113,47 +112,47 @@ class Faults:
             files, number = node.disk.files, self._random.choice((errno.EIO, errno.ENOSPC))
             files.fail_at(files.operation_count + self._random.randint(1, 60), number)
 
-        self._for_one(fail)
+        self._on_random_node(fail)
 
     def _failing_sync(self) -> None:
-        self._for_one(lambda node: node.disk.files.fail_next_sync(errno.EIO))
+        self._on_random_node(lambda node: node.disk.files.fail_next_sync(errno.EIO))
 
     def _full_disk(self) -> None:
-        """Clients are refused first, as the reserve would have it; then nothing can be written."""
+        """Fill the disk: client writes are rejected, as with the reserve, and file writes fail."""
 
         def fill(node: SimulatedNode) -> None:
-            node.disk.files.is_full, node.has_room = True, False
+            node.disk.files.is_full, node.has_disk_space = True, False
             self._world.at(self._until(), node.free_disk)
 
-        self._for_one(fill)
+        self._on_random_node(fill)
 
-    def _no_room(self) -> None:
-        def refuse(node: SimulatedNode) -> None:
-            node.has_room = False
+    def _low_disk_space(self) -> None:
+        def reject_writes(node: SimulatedNode) -> None:
+            node.has_disk_space = False
             self._world.at(self._until(), node.free_disk)
 
-        self._for_one(refuse)
+        self._on_random_node(reject_writes)
 
     def _slow_disk(self) -> None:
         def slow(node: SimulatedNode) -> None:
             node.sync_s = self._random.choice((0.02, 0.1, 0.4))
 
-            def mend() -> None:
+            def recover() -> None:
                 node.sync_s = self._world.options.sync_s
 
-            self._world.at(self._until(), mend)
+            self._world.at(self._until(), recover)
 
-        self._for_one(slow)
+        self._on_random_node(slow)
 
-    # -- Whom, and for how long
+    # -- Targets and durations
 
-    def _for_one(self, action: Callable[[SimulatedNode], None]) -> None:
+    def _on_random_node(self, action: Callable[[SimulatedNode], None]) -> None:
         node = self._targets.some_node()
         if node is not None:
             action(node)
 
-    def _end(self, node: SimulatedNode, how: Callable[[], None]) -> None:
-        how()
+    def _stop_and_restart(self, node: SimulatedNode, stop: Callable[[], None]) -> None:
+        stop()
         self._world.restart_later(node)
 
     def _until(self) -> float:

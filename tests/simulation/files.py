@@ -1,39 +1,36 @@
-"""A disk in memory that forgets what was not synced, fails on demand, and stops at any step.
+"""An in-memory disk that loses unsynced data, and can fail or crash at any operation.
 
-It implements `statehouse_cluster.disk.files.Files` as harshly as POSIX allows:
+It implements `statehouse_cluster.disk.files.Files` with the weakest guarantees that POSIX allows:
 
-- A file's bytes reach the disk with `sync` or `sync_data` of that file and not before. At a crash
-  each changed file keeps its old content, its new content, or a torn mix: every 512-byte sector
-  written or not (zeros where there was nothing before), the length old, new or anything between.
-- A failed sync does what Linux does: it writes nothing, and takes the changed sectors for written.
-  They can be read until the machine stops, but no later sync brings them to the disk.
-- A name (made, renamed, removed) reaches the disk with `sync_directory` of its directory. At a
-  crash any of the changes since may be there and any may not, in whatever order they were made;
-  only a rename is one change. What lies in a directory that is not there is gone.
-- Every operation has a number. One can be made to fail with an OSError, a write then having
-  written a part, or to be the last: it raises `Crash`, and so does everything until `crash` or
-  `kill`. The next sync can be made to fail, and the disk to be full for a while.
+- File contents become durable only with `sync` or `sync_data`. After a crash, each changed file has
+  its old content, its new content, or a torn mix: every 512-byte sector is written or not (zeros
+  where it is new), and the length is anywhere from old to new.
+- A failed sync behaves as on Linux: it writes nothing but marks the dirty sectors clean. They can
+  be read until the machine stops, but no later sync writes them.
+- Directory entries (create, rename, remove) become durable only with `sync_directory`. After a
+  crash, any subset of the later changes may survive; a rename is atomic. If a directory is lost, so
+  are its contents.
+- Operations are numbered. Any of them can fail with an OSError (a write is then partial), or raise
+  `Crash`, as do all later ones until `crash` or `kill`. The next sync can be made to fail, and the
+  disk can be made full.
 
-All randomness comes from the `random.Random` handed in, so one seed is one run.
+All randomness comes from the `random.Random` that is passed in, so a seed is reproducible.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from random import Random
+from random import Random
 
 SECTOR_BYTES = 512
 
 
 class Crash(BaseException):
-    """The machine stopped at this operation. No handler for errors may swallow it."""
+    """The machine stopped at this operation. Not an Exception, so that no handler catches it."""
 
 
 @dataclass(eq=False)
@@ -44,16 +41,16 @@ class _File:
     synced: bytes = b""
     """What is on the disk."""
     unwritten: dict[int, bytes] = field(default_factory=dict)
-    """Sectors that a failed sync left: their numbers, and what the disk has there."""
+    """Sectors that a failed sync marked clean: their numbers and their content on disk."""
 
     def change(self, start: int, stop: int) -> None:
-        """Sectors that are written to again go to the disk again."""
+        """Mark rewritten sectors dirty again."""
         if self.unwritten:
             for sector in range(start // SECTOR_BYTES, -(-stop // SECTOR_BYTES)):
                 self.unwritten.pop(sector, None)
 
     def written(self) -> bytes:
-        """What a sync puts on the disk."""
+        """Return what a sync would put on disk."""
         if not self.unwritten:
             return bytes(self.current)
         content = bytearray(self.current)
@@ -62,7 +59,7 @@ class _File:
         return bytes(content[: len(self.current)])
 
     def fail_sync(self) -> None:
-        """Whatever waits to be written is forgotten."""
+        """Mark all dirty sectors clean without writing them."""
         content = self.written()
         for start in range(0, len(content), SECTOR_BYTES):
             old = self.synced[start : start + SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0")
@@ -70,25 +67,25 @@ class _File:
                 self.unwritten[start // SECTOR_BYTES] = old
 
     def replace(self, content: bytes) -> None:
-        """Puts other bytes in memory and on the disk."""
+        """Replace the content, both in memory and on disk."""
         self.current, self.synced = bytearray(content), content
         self.unwritten = {}
 
 
 _NameChange = tuple[tuple[Path, _File | None], ...]
-"""Names set, or with None removed, in one step."""
+"""An atomic change of directory entries. None removes an entry."""
 
 
 class SimulatedFiles:
-    """A disk whose only directory is `root` at first."""
+    """A disk that initially contains only the directory `root`."""
 
     def __init__(self, root: Path = Path("/disk")) -> None:
         self.operation_count = 0
         """Operations so far; the next one has this number plus one."""
         self.on_sync: Callable[[], None] = lambda: None
-        """Called at each sync, for whoever knows how long one takes."""
+        """Called on every sync, so that the simulation can account for its duration."""
         self.is_full = False
-        """Nothing more can be written, nor made."""
+        """If set, writes and creations fail with ENOSPC."""
         self.room_bytes = 2**40
         """The result of `free_bytes` while the disk is not full."""
         self._root = root
@@ -98,41 +95,41 @@ class SimulatedFiles:
         self._handles: dict[int, _File] = {}
         self._next_handle = 1000
         self._first_handle = 1001
-        """Of the process that runs now."""
+        """The first handle of the current process."""
         self._faults: dict[int, BaseException] = {}
         self._sync_fault: OSError | None = None
         self._stopped = False
 
-    # What a test does to the disk.
+    # -- Fault injection and inspection
 
     def fail_at(self, operation: int, error_number: int) -> None:
-        """Makes the operation with this number fail with an OSError."""
+        """Make the operation with this number fail with an OSError."""
         self._faults[operation] = OSError(error_number, os.strerror(error_number))
 
     def fail_next_sync(self, error_number: int) -> None:
-        """Makes the next sync, of whatever it is, fail with an OSError."""
+        """Make the next file or directory sync fail with an OSError."""
         self._sync_fault = OSError(error_number, os.strerror(error_number))
 
     def crash_at(self, operation: int) -> None:
-        """Makes the operation with this number raise Crash."""
+        """Make the operation with this number raise Crash."""
         self._faults[operation] = Crash(f"at operation {operation}")
 
     def crash(self, random: Random) -> None:
-        """Power is lost and comes back: what was not synced is kept, lost or torn by chance."""
+        """Simulate a power loss: unsynced data is randomly kept, lost or torn."""
         names = dict(self._synced_names)
-        chance = random.choice((0.0, 0.5, 1.0))
+        probability = random.choice((0.0, 0.5, 1.0))
         for change in self._name_changes:
-            if random.random() < chance:
+            if random.random() < probability:
                 _change_names(names, change)
         self._names = {path: file for path, file in names.items() if self._reachable(path, names)}
         self._synced_names = dict(self._names)
         self._name_changes = []
         for file in dict.fromkeys(self._names.values()):
-            file.replace(_outcome(file, random))
+            file.replace(_content_after_crash(file, random))
         self.kill()
 
     def kill(self) -> None:
-        """The process ends and the machine goes on: nothing is lost, and nothing is synced."""
+        """Simulate a killed process: nothing is lost, and nothing is synced."""
         self._handles.clear()
         self._first_handle = self._next_handle + 1
         self._faults.clear()
@@ -140,25 +137,25 @@ class SimulatedFiles:
         self._stopped = False
 
     def take_over(self, other: SimulatedFiles) -> None:
-        """Holds what a reader finds on another disk, and all of it is synced."""
+        """Replace the contents with a synced copy of another disk."""
         self._names = {path: _copy(file) for path, file in other._names.items()}
         self._synced_names = dict(self._names)
 
     def content(self, path: Path) -> bytes:
-        """What a reader of the file would see."""
+        """Return what a reader of the file would see."""
         return bytes(self._find(path).current)
 
     def damage(self, path: Path, content: bytes) -> None:
-        """Puts other bytes on the disk, behind everybody's back."""
+        """Overwrite a file, bypassing the file API."""
         self._find(path).replace(content)
 
     def lose(self, path: Path) -> None:
-        """Removes a file from the disk, behind everybody's back."""
+        """Delete a file, bypassing the file API."""
         del self._names[path]
         self._synced_names.pop(path, None)
 
     def used_bytes(self, path: Path) -> int:
-        """Bytes of all files in a directory and below."""
+        """Return the total size of the files under a directory."""
         below = f"{path}/"
         return sum(
             len(file.current) for name, file in self._names.items() if str(name).startswith(below)
@@ -168,7 +165,7 @@ class SimulatedFiles:
     def open_handles(self) -> int:
         return len(self._handles)
 
-    # `Files`.
+    # -- The `Files` interface
 
     def open(self, path: Path) -> int:
         self._step()
@@ -190,7 +187,7 @@ class SimulatedFiles:
         return self._handle_of(file)
 
     def close(self, handle: int) -> None:
-        """Never fails, and does nothing for a handle of a process that has ended."""
+        """Close a handle. Injects no faults, and ignores the handles of an earlier process."""
         if handle >= self._first_handle:
             self._file(handle)
             del self._handles[handle]
@@ -240,13 +237,13 @@ class SimulatedFiles:
     def sync_directory(self, path: Path) -> None:
         self._step_of_sync()
         self._require_directory(path)
-        rest: list[_NameChange] = []
+        remaining: list[_NameChange] = []
         for change in self._name_changes:
             if any(name.parent == path for name, _ in change):
                 _change_names(self._synced_names, change)
             else:
-                rest.append(change)
-        self._name_changes = rest
+                remaining.append(change)
+        self._name_changes = remaining
 
     def rename(self, source: Path, target: Path) -> None:
         fault = self._next_fault()
@@ -292,7 +289,7 @@ class SimulatedFiles:
         self._require_directory(path)
         return 0 if self.is_full else self.room_bytes
 
-    # Inside.
+    # -- Internals
 
     def _step(self) -> None:
         fault = self._next_fault()
@@ -360,7 +357,7 @@ def _change_names(names: dict[Path, _File], change: _NameChange) -> None:
             names[path] = file
 
 
-def _outcome(file: _File, random: Random) -> bytes:
+def _content_after_crash(file: _File, random: Random) -> bytes:
     old, new = file.synced, file.written()
     match random.choice(("old", "new", "torn")):
         case "old":

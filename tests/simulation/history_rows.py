@@ -1,28 +1,24 @@
-"""Converts what a simulated cluster holds and answers to the types of tests/checkers."""
+"""Converts the simulated cluster's records and events to the types of tests/checkers."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from statehouse_server.core import model
+from statehouse_server.core.model import Record
+from statehouse_server.storage.views import StateView
 
 from tests.checkers.history import Commit, Event, Row, Written
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from statehouse_server.core.model import Record
-    from statehouse_server.storage.views import StateView
 
 NAMESPACE = "simulated"
 AGENT = "a"
 _OTHERS = "others "
 KEYS = tuple(f"k{number}" for number in range(6))
-"""All keys there are, few enough that requests meet."""
+"""The whole key space, small enough that requests conflict."""
 
 
 def row_of(record: Record | None, key: str) -> Row:
-    """One key as a read returned it."""
+    """Convert the result of reading one key."""
     if record is None:
         return Row(key, 0, None, 0)
     return Row(key, record.version, _text(record.kind, record.value), record.commit_ts)
@@ -33,10 +29,10 @@ def rows_of(records: Iterable[Record]) -> tuple[Row, ...]:
 
 
 def events_of(view: StateView) -> list[Event]:
-    """The whole log; of events of other agents, and of trimmed ones, only that they are there."""
+    """Return the event log, with placeholders for trimmed events and those of other agents."""
     events: list[Event] = []
     for event in view.events():
-        # `check_chain` finds those that are missing for another reason.
+        # `check_chain` detects events that are missing for any other reason.
         events += [
             Event(commit_ts, f"{_OTHERS}{commit_ts}", (), event.committed_at_us, "")
             for commit_ts in range(len(events) + 1, event.commit_ts)
@@ -60,13 +56,13 @@ def _event(event: model.Event) -> Event:
 
 
 def _txn_id(event: Event) -> str:
-    """The id, made unique where leaders use one again and again."""
+    """Return the transaction id, made unique where leaders reuse one."""
     agents = {operation.agent_id for operation in event.operations}
     return f"{_OTHERS}{event.commit_ts}" if agents and AGENT not in agents else event.txn_id
 
 
 def commits_of_others(events: list[Event]) -> list[Commit]:
-    """A history of what happened to other agents; somebody else judges that."""
+    """Return placeholder commits for the other agents, which are checked separately."""
     ids = [event.txn_id for event in events if event.txn_id.startswith(_OTHERS)]
     return [Commit(client=name, called_at_ns=0, txn_id=name, writes=()) for name in ids]
 

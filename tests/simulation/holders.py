@@ -1,9 +1,9 @@
-"""Holders of leases and claims who stand still, and values with a ttl, on clocks that jump.
+"""Lease holders that pause, and values with a TTL, under clocks that jump.
 
-Each holder takes a lease, renews it, and writes what requires it; now and then it is paused past
-its end and then goes on as if nothing had happened. Leaders end what is over as the product's do.
-At the end the log is applied once more, an entry at a time, and each write and each end in it is
-judged by what the log itself and the true time say.
+Each holder acquires a lease, renews it, and makes writes that require it. Sometimes it pauses
+beyond the expiry and then continues as if nothing had happened. Leaders expire leases and values as
+in production. At the end the log is replayed entry by entry, and every write and expiration is
+checked against the log and the simulation's true time.
 """
 
 from __future__ import annotations
@@ -11,11 +11,15 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+from statehouse_cluster.interfaces import Outcome
+from statehouse_cluster.raft.node import RaftNode
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import (
     Action,
     Committed,
+    EventBody,
     Expectation,
     Kind,
     Operation,
@@ -31,23 +35,19 @@ from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
 
 if TYPE_CHECKING:
-    from statehouse_cluster.interfaces import Outcome
-    from statehouse_cluster.raft.node import RaftNode
-    from statehouse_server.core.apply.timers import LeaseRow
-    from statehouse_server.core.model import EventBody
-
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
+
 TTL_US = 2_000_000
-_LOOK_S = 0.3
+_POLL_S = 0.3
 _HOLDERS = 4
 _AGENTS = ("held", "claimed")
 _LEASES = {"held": "lock", "claimed": ""}
 
 
 class Holders:
-    """All holders of one cluster."""
+    """All lease holders of one cluster."""
 
     def __init__(self, world: World) -> None:
         count = _HOLDERS if world.options.holders else 0
@@ -55,11 +55,11 @@ class Holders:
 
     def begin(self) -> None:
         for holder in self.all:
-            holder.rest()
+            holder.schedule()
 
 
 class Holder:
-    """One program; it believes in its lease until it is told otherwise."""
+    """A client that assumes it holds its lease until a request is rejected."""
 
     def __init__(self, world: World, number: int) -> None:
         self._world = world
@@ -69,34 +69,34 @@ class Holder:
         self._name = f"h{number}"
         self._sequence = 0
         self._token = 0
-        self._asked_for = ""
+        self._last_request = ""
 
-    def rest(self) -> None:
-        """Goes on soon, or so late that its lease is long over."""
+    def schedule(self) -> None:
+        """Schedule the next request: soon, or long after the lease has expired."""
         pause_s = self._random.choice((0.1, 0.5, 0.5, 3.0 * TTL_US / 1e6))
         self._world.at(self._world.now + pause_s * self._random.random(), self._act)
 
     def _act(self) -> None:
         if self._world.is_healed:
             return
-        leading = [node for node in self._world.nodes.values() if _leads(node)]
-        if leading:
-            self._ask(self._random.choice(leading))
-        self.rest()
+        leaders = [node for node in self._world.nodes.values() if _is_ready_leader(node)]
+        if leaders:
+            self._submit(self._random.choice(leaders))
+        self.schedule()
 
-    def _ask(self, node: SimulatedNode) -> None:
+    def _submit(self, node: SimulatedNode) -> None:
         lease = system_records.LEASE + _LEASES[self._agent]
         if not self._token:
-            self._asked_for = "take"
-            mark = Lease(_LEASES[self._agent], self._name, TTL_US)
-            self._propose(node, system_records.operation_of(NAMESPACE, self._agent, mark))
+            self._last_request = "take"
+            record = Lease(_LEASES[self._agent], self._name, TTL_US)
+            self._propose(node, system_records.operation_of(NAMESPACE, self._agent, record))
         elif self._random.random() < 0.5:
-            self._asked_for = "renew"
+            self._last_request = "renew"
             token, renew = str(self._token).encode(), Action.RENEW.value
             operation = Operation(NAMESPACE, self._agent, lease, Kind.JSON.value, token, renew)
             self._propose(node, operation)
         else:
-            self._asked_for = "write"
+            self._last_request = "write"
             key = f"k{self._random.randrange(3)}"
             ttl_us = self._random.choice((0, TTL_US, 2 * TTL_US))
             operation = Operation(NAMESPACE, self._agent, key, Kind.JSON.value, b"1", 0, ttl_us)
@@ -105,10 +105,14 @@ class Holder:
                 node, operation, Precondition(NAMESPACE, self._agent, lease, held, self._token)
             )
 
-    def _propose(self, node: SimulatedNode, operation: Operation, *asked: Precondition) -> None:
+    def _propose(self, node: SimulatedNode, operation: Operation, *required: Precondition) -> None:
         self._sequence += 1
         transaction = Transaction(
-            self._client_id, self._sequence, f"{self._name}-{self._sequence}", (operation,), asked
+            self._client_id,
+            self._sequence,
+            f"{self._name}-{self._sequence}",
+            (operation,),
+            required,
         )
         command = codec.encode_submission(
             Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
@@ -116,41 +120,40 @@ class Holder:
         node.requests.append(lambda engine: engine.propose_all([(command, self)]))
         node.wake(self._world.now)
 
-    def ended(self, node: SimulatedNode, outcome: Outcome) -> None:
-        """A late answer is taken for that to the last question: a holder may be that wrong."""
-        answer = outcome.result
+    def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
+        """Handle a response, mistaking a late one for the last request's, as a client might."""
+        result = outcome.result
         if outcome.error is not None:
             return
-        self._world.count(
-            f"holder's {self._asked_for}: {'done' if isinstance(answer, Committed) else 'refused'}"
-        )
-        if not isinstance(answer, Committed):
+        status = "done" if isinstance(result, Committed) else "rejected"
+        self._world.count(f"holder {self._last_request}: {status}")
+        if not isinstance(result, Committed):
             self._token = 0
-        elif self._asked_for == "take":
-            self._token = answer.commit_ts
+        elif self._last_request == "take":
+            self._token = result.commit_ts
 
 
-def _leads(node: SimulatedNode) -> bool:
+def _is_ready_leader(node: SimulatedNode) -> bool:
     return node.engine is not None and node.engine.is_ready()
 
 
-class SimulatedEndings:
-    """As `statehouse_server.node.expiry.Endings`, in the rounds of a simulated node."""
+class SimulatedExpiry:
+    """The server's expiry worker (node/expiry.py), run in the ticks of a simulated node."""
 
     def __init__(self, node: SimulatedNode) -> None:
         self._node = node
         self._leases: LeaseClock | None = None
         self._known: dict[bytes, LeaseRow] = {}
-        self._look_at = 0.0
+        self._poll_at = 0.0
 
-    def look(self, engine: RaftNode, now: float) -> None:
-        """Proposes the end of what is over, now and then."""
+    def poll(self, engine: RaftNode, now: float) -> None:
+        """Periodically propose the expiration of leases and values that are due."""
         if not engine.is_ready():
             self._leases = None
             return
-        if now < self._look_at:
+        if now < self._poll_at:
             return
-        self._look_at = now + _LOOK_S
+        self._poll_at = now + _POLL_S
         if self._leases is None:
             self._leases, self._known = LeaseClock(), {}
         with self._node.machine.view() as view:
@@ -167,81 +170,83 @@ class SimulatedEndings:
             command = codec.encode_submission(Submission(0, 0, b"", endings=tuple(endings)))
             engine.propose_all([(command, self)])
 
-    def ended(self, node: SimulatedNode, outcome: Outcome) -> None:
-        """Nobody waits for the answer."""
+    def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
+        """Ignore the outcome."""
 
 
-class Judge:
-    """Applies the log of a run once more, and judges it by its own small books."""
+class LeaseChecker:
+    """Replays the log of a run, and checks leases and TTLs against a simple model."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._store = MemoryStore()
         self._held: dict[tuple[str, str], int] = {}
-        """(agent, lease) -> the commit_ts that began it."""
+        """The commit_ts that granted each (agent, lease)."""
         self._renewed_s: dict[tuple[str, str], float] = {}
-        """When a node first knew of the last renewal, by the true time."""
+        """When the last renewal was first applied, in simulation time."""
         self._due_us: dict[tuple[str, str], int] = {}
 
-    def judge(self) -> None:
-        """Raises Violation for a write without its lease, and for an end before its time."""
+    def check(self) -> None:
+        """Raise Violation for a write without its lease, or for a premature expiration."""
         checker = self._world.checker
         for index, payload in checker.entries():
             group, now_s = codec.decode_group(payload), checker.applied_at[index]
             before = self._store.head.commit_ts
             self._store.index = index - 1
-            (answers,) = self._store.apply(group)
-            for encoded, answer in zip(group.submissions, answers, strict=True):
-                self._note_renewal(codec.decode_submission(encoded), answer, now_s)
+            (results,) = self._store.apply(group)
+            for encoded, result in zip(group.submissions, results, strict=True):
+                self._record_renewal(codec.decode_submission(encoded), result, now_s)
             for commit_ts in range(before + 1, self._store.head.commit_ts + 1):
                 row = self._store.rows.get(Table.EVENTS, commit_ts.to_bytes(8, "big"))
-                self._event(codec.decode_event(row), now_s)
+                self._check_event(codec.decode_event(row), now_s)
 
-    def _note_renewal(self, submission: Submission, answer: object, now_s: float) -> None:
-        if not submission.transaction or not isinstance(answer, Committed):
+    def _record_renewal(self, submission: Submission, result: object, now_s: float) -> None:
+        if not submission.transaction or not isinstance(result, Committed):
             return
         for operation in codec.decode_transaction(submission.transaction).operations:
             if operation.action == Action.RENEW:
                 self._renewed_s[operation.agent_id, operation.key] = now_s
 
-    def _event(self, event: EventBody, now_s: float) -> None:
+    def _check_event(self, event: EventBody, now_s: float) -> None:
         ended = {action.place for action in event.actions if action.action == Action.EXPIRE}
         ttls_us = {action.place: action.ttl_us for action in event.actions}
-        proven = set()
-        for asked in event.preconditions:
-            if asked.expectation == Expectation.HELD:
-                if self._held.get((asked.agent_id, asked.key)) != asked.number:
+        fenced = set()
+        for required in event.preconditions:
+            if required.expectation == Expectation.HELD:
+                if self._held.get((required.agent_id, required.key)) != required.number:
                     raise Violation(f"{event.txn_id} was written without the lease it requires")
-                proven.add((asked.agent_id, asked.key))
-        for place, row in enumerate(event.operations):
+                fenced.add((required.agent_id, required.key))
+        for index, row in enumerate(event.operations):
             name = row.agent_id, row.key
             if row.key.startswith(system_records.LEASE):
-                self._lease(name, event, place in ended, row.kind, now_s)
+                self._check_lease(name, event, index in ended, row.kind, now_s)
                 continue
-            if place in ended:
+            if index in ended:
                 if self._due_us.pop(name, 2**63) > event.committed_at_us:
-                    raise Violation(f"{name} expired before its time")
+                    raise Violation(f"{name} expired too early")
                 self._world.mark("value expired")
                 continue
             claim = row.agent_id, system_records.LEASE
-            if claim in self._held and claim not in proven:
-                raise Violation(f"{event.txn_id} writes to an agent that another one has claimed")
+            if claim in self._held and claim not in fenced:
+                raise Violation(
+                    f"{event.txn_id} writes to an agent that another holder has claimed"
+                )
             self._due_us.pop(name, None)
-            if ttls_us.get(place):
-                self._due_us[name] = event.committed_at_us + ttls_us[place]
+            if ttls_us.get(index):
+                self._due_us[name] = event.committed_at_us + ttls_us[index]
 
-    def _lease(
+    def _check_lease(
         self, name: tuple[str, str], event: EventBody, ended: bool, kind: int, now_s: float
     ) -> None:
         if kind != Kind.TOMBSTONE:
             if name in self._held:
-                raise Violation(f"{event.txn_id} takes {name}, which somebody holds")
+                raise Violation(f"{event.txn_id} acquires {name}, which is already held")
             self._held[name], self._renewed_s[name] = event.commit_ts, now_s
             return
         del self._held[name]
         if ended:
-            self._world.mark("lease ended by a leader")
+            self._world.mark("lease expired")
             if now_s < self._renewed_s[name] + TTL_US / 1e6:
                 raise Violation(
-                    f"{name} was ended {now_s - self._renewed_s[name]:.3f} s after it was renewed"
+                    f"{name} expired {now_s - self._renewed_s[name]:.3f} s after it was renewed"
                 )

@@ -1,4 +1,4 @@
-"""The seeds of tests/data/seeds.toml: each has found something once, and is run on every change."""
+"""Loads tests/data/seeds.toml: the regression seeds, each of which once found a bug or mutant."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from pathlib import Path
 
 PATH = Path(__file__).resolve().parents[1] / "data" / "seeds.toml"
 FORMAT = 3
-"""Of what a seed means; whoever changes that, so that old seeds are other runs, counts it up."""
+"""Increment this when a change makes existing seeds produce different runs."""
 
 
 @dataclass(frozen=True)
 class KnownSeed:
-    """A seed that finds `found` while the guard of `mutant` is out, or before `mended`."""
+    """A seed that reports `found` with `mutant` applied, or did so before commit `fixed_by`."""
 
     number: int
     found: str
     mutant: str = ""
-    mended: str = ""
+    fixed_by: str = ""
 
 
 def known_seeds() -> list[KnownSeed]:
-    """All of them; ValueError when the file is for seeds of another meaning."""
+    """Return all seeds, or raise ValueError if the file has a different format number."""
     content = tomllib.loads(PATH.read_text())
     if content["format"] != FORMAT:
-        raise ValueError(f"{PATH} is for seeds of format {content['format']}, this is {FORMAT}")
+        raise ValueError(f"{PATH} has format {content['format']}, expected {FORMAT}")
     return [KnownSeed(**seed) for seed in content["seed"]]
 
 
 def seed_of(mutant: str) -> int:
-    """Where to begin looking for a mutant; 0 for one that a script catches."""
+    """Return the first seed to try for a mutant; 0 if a scenario catches it."""
     seeds = (seed.number for seed in known_seeds() if seed.mutant and seed.mutant == mutant)
     return next(seeds, 0)

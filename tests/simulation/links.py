@@ -1,42 +1,39 @@
-"""The links of one simulated node: `network.links.PeerLinks` without sockets.
+"""The peer connections of one simulated node: `network.links.PeerLinks` without sockets.
 
-Who may connect is decided by the product: its admission answers each hello, its handshake checks
-each reply. As in the product, the newest connection of a name closes the one before.
+The production admission and handshake code decides who may connect. As in production, a peer's new
+connection replaces its previous one.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
 
 import msgspec
+from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.network import handshake
+from statehouse_cluster.network.handshake import Hello, HelloReply
 from statehouse_cluster.network.wire import WireError, decode, encode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
-
-    from statehouse_cluster.membership.admission import Admission
-    from statehouse_cluster.network.handshake import Hello, HelloReply
-
     from tests.simulation.network import Connection, Network
     from tests.simulation.node import SimulatedNode
 
 
 class Link:
-    """A peer that one process dials until it drops the link."""
+    """An outgoing link, which redials its peer until it is dropped."""
 
     def __init__(self, links: SimulatedLinks, name: str, address: str, uuid: str) -> None:
         self.links = links
         self.name = name
         self.address = address
         self.uuid = uuid
-        """What the peer must be; empty: not checked."""
+        """The expected UUID of the peer; not checked if empty."""
         self.is_closed = False
         self.dial_at: float | None = None
         self.connection: Connection | None = None
         self.route: Connection | None = None
-        """The last connection the peer took. Late messages travel on it after it has ended."""
+        """The last connection that the peer accepted. Late messages use it even after it closes."""
 
     @property
     def node(self) -> SimulatedNode:
@@ -56,7 +53,7 @@ class SimulatedLinks:
         self._peek: Callable[[str, dict[str, Any]], None] | None = None
         self._held: list[tuple[Connection, bytes]] = []
 
-    # -- What Raft asks for
+    # -- Called by Raft
 
     def hold(self, peek: Callable[[str, dict[str, Any]], None]) -> None:
         self._peek = peek
@@ -90,7 +87,7 @@ class SimulatedLinks:
         link = self._outgoing.get(name)
         if link is None or link.route is None:
             return False
-        self.node.watch.sending(link, message)
+        self.node.monitor.sending(link, message)
         return self._network.send(link, payload)
 
     def is_full(self, name: str) -> bool:
@@ -100,15 +97,15 @@ class SimulatedLinks:
     def send_probe(
         self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]
     ) -> None:
-        """Asks whoever listens at the address who it is."""
+        """Send a hello to an address, and pass the reply to `done`."""
         self._network.send_probe(self.node, address, hello, done)
 
     def close(self) -> None:
-        """The process has ended: nobody dials any more."""
+        """Stop redialing, because the process has stopped."""
         for link in self._outgoing.values():
             link.is_closed = True
 
-    # -- What the network brings, inside a poll
+    # -- Called by the network, during a poll
 
     def on_hello(self, connection: Connection, hello: Hello) -> None:
         if not connection.is_open:
@@ -117,7 +114,7 @@ class SimulatedLinks:
         if reply.ok:
             self.disconnect(hello.name)
             self.incoming[hello.name] = connection
-        self._network.answer(connection, reply)
+        self._network.reply(connection, reply)
 
     def on_reply(self, connection: Connection, reply: HelloReply) -> None:
         link = connection.link
@@ -125,8 +122,8 @@ class SimulatedLinks:
             return
         reply = handshake.verify(reply, link.name, link.uuid, self.me.cluster_id)
         if reply.ok:
-            self.node.watch.accepted_by(connection.receiver)
-            connection.is_taken = True
+            self.node.monitor.accepted_by(connection.receiver)
+            connection.is_accepted = True
             link.route = connection
             self._admission.on_connected(link.name)
         else:
@@ -146,7 +143,7 @@ class SimulatedLinks:
             self._admission.on_peer_closed(name)
 
     def on_payload(self, connection: Connection, payload: bytes) -> None:
-        """A late message counts only while its sender would still be heard."""
+        """Deliver a message. A late one is dropped unless its sender is still connected."""
         name = connection.hello.name
         current = self.incoming.get(name)
         if current is None or current.hello.uuid != connection.hello.uuid:
@@ -158,14 +155,14 @@ class SimulatedLinks:
             self._peek(name, decode(payload))
         else:
             try:
-                self.node.watch.deliver(name, decode(payload), self._admission.on_message)
+                self.node.monitor.deliver(name, decode(payload), self._admission.on_message)
             except WireError as error:
-                # This node went back to an earlier program just before the level rose.
+                # This node was downgraded just before the feature level was raised.
                 if "feature level" not in str(error):
                     raise
                 self._network.close(connection, notify_sender=True)
 
-    # -- Inside
+    # -- Internals
 
     def hello_for(self, link: Link) -> Hello:
         return msgspec.structs.replace(self.me, purpose="raft", target_name=link.name)

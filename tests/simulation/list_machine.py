@@ -1,36 +1,31 @@
-"""The simplest state machine there is, for scripts: the list of all commands as applied."""
+"""A minimal state machine for scripted scenarios: the list of applied commands."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 import msgspec
-from statehouse_cluster.interfaces import Position
+from statehouse_cluster.interfaces import Entry, Position
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
+from tests.simulation.checker import Checker
 
-    from statehouse_cluster.interfaces import Entry
-
-    from tests.simulation.checker import Checker
-
-    Snapshot = tuple[Position, bytes, tuple[bytes, ...]]
+Snapshot = tuple[Position, bytes, tuple[bytes, ...]]
 
 
 def commands_of(payload: bytes) -> list[bytes]:
-    """What `ListMachine.group` put together."""
+    """Decode the result of `ListMachine.group`."""
     return msgspec.msgpack.decode(payload, type=list[bytes])
 
 
 class ListMachine:
-    """`statehouse_cluster.interfaces.StateMachine`; `shelf` holds the checkpoints of all nodes."""
+    """Implements `StateMachine`. `checkpoints` is shared by all nodes."""
 
-    def __init__(self, name: str, checker: Checker, shelf: dict[Path, Snapshot]) -> None:
+    def __init__(self, name: str, checker: Checker, checkpoints: dict[Path, Snapshot]) -> None:
         self.name = name
         self.commands: list[bytes] = []
         self._checker = checker
-        self._shelf = shelf
+        self._checkpoints = checkpoints
         self._position = Position(0, 0)
         self._configuration = b""
 
@@ -53,9 +48,9 @@ class ListMachine:
         for entry in entries:
             self._checker.applied(self.name, entry)
             commands = commands_of(entry.payload)
-            place = len(self.commands)
+            start = len(self.commands)
             self.commands.extend(commands)
-            results.append(range(place, place + len(commands)))
+            results.append(range(start, start + len(commands)))
         self._position = position
         if configuration is not None:
             self._configuration = configuration
@@ -63,12 +58,12 @@ class ListMachine:
         return results
 
     def sync(self) -> None:
-        """What is here stays: scripts end processes, and leave the machines running."""
+        """Do nothing: scenarios kill processes, but never cut the power."""
 
     def checkpoint(self, directory: Path) -> None:
-        self._shelf[directory] = self._position, self._configuration, tuple(self.commands)
+        self._checkpoints[directory] = self._position, self._configuration, tuple(self.commands)
 
     def install(self, directory: Path) -> None:
-        self._position, self._configuration, commands = self._shelf[directory]
+        self._position, self._configuration, commands = self._checkpoints[directory]
         self.commands = list(commands)
         self._checker.reached(self.name, self._position, commands)

@@ -1,32 +1,29 @@
-"""The state machine of one simulated node: a store, and the checker's eyes on all it does."""
+"""The state machine of one simulated node: a store whose every step is checked."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import Random
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-    from random import Random
+from statehouse_cluster.interfaces import Entry, Position
+from statehouse_server.core.codec import Head
+from statehouse_server.core.model import Answer
+from statehouse_server.storage.views import StateView
 
-    from statehouse_cluster.interfaces import Entry, Position
-    from statehouse_server.core.codec import Head
-    from statehouse_server.core.model import Answer
-    from statehouse_server.storage.views import StateView
-
-    from tests.simulation.checker import Checker
-    from tests.simulation.stores import Store
+from tests.simulation.checker import Checker
+from tests.simulation.stores import Store
 
 
 class SimulatedMachine:
-    """`statehouse_cluster.interfaces.StateMachine`."""
+    """Implements `statehouse_cluster.interfaces.StateMachine`."""
 
     def __init__(self, name: str, checker: Checker, store: Store) -> None:
         self.name = name
         self.store = store
         self._checker = checker
         self.after_install: Callable[[], None] = lambda: None
-        """Called when a snapshot is in place and durable, before the log is reset."""
+        """Called once a snapshot is installed and durable, before the log is reset."""
         self.position = store.position
         self.configuration = store.configuration
         self.group = store.group
@@ -49,9 +46,9 @@ class SimulatedMachine:
             self._checker.applied(self.name, entry)
         if configuration is not None:
             self._checker.committed_configuration(configuration)
-        answers = self.store.apply(entries, position, configuration)
+        results = self.store.apply(entries, position, configuration)
         self._checker.reached(self.name, position, self.store.head)
-        return answers
+        return results
 
     def install(self, directory: Path) -> None:
         self.store.install(directory)

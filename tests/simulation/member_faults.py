@@ -1,7 +1,8 @@
-"""The changes of a simulated cluster's members, and transfers of its leadership, at bad times."""
+"""Membership changes, leadership transfers and disk mix-ups, injected at random times."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import (
@@ -9,78 +10,77 @@ from statehouse_cluster.interfaces import (
     MembershipBusyError,
     MembershipRejectedError,
     NotLeaderError,
+    Outcome,
 )
 from statehouse_cluster.membership import learner
-from statehouse_cluster.raft.configuration import Change, majority
+from statehouse_cluster.raft.configuration import Change, Configuration, majority
+from statehouse_cluster.raft.node import RaftNode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_cluster.interfaces import Outcome
-    from statehouse_cluster.raft.configuration import Configuration
-    from statehouse_cluster.raft.node import RaftNode
-
     from tests.simulation.clients import Request
     from tests.simulation.disk import SimulatedDisk
     from tests.simulation.node import SimulatedNode
     from tests.simulation.targets import Targets
     from tests.simulation.world import World
 
+
 _MEMBERS_MAX = 6
-_LEARNER_PATIENCE_S = 6.0
+_LEARNER_TIMEOUT_S = 6.0
 _COPIES_MAX = 2
 
 
 class MemberFaults:
-    """One learner at a time, as in the product; changes whenever somebody asks for one.
+    """Injects membership faults. As in production, there is at most one learner at a time.
 
-    Removed nodes run on until their host gets another disk. Hosts and names are used again.
+    A removed node keeps running until its host gets a new disk. Hosts and names are reused.
     """
 
     def __init__(self, world: World, targets: Targets) -> None:
         self._world = world
         self._random = world.random
         self._targets = targets
-        self._learning: str | None = None
+        self._learner_name: str | None = None
         self._copied: tuple[SimulatedNode, SimulatedDisk, Configuration] | None = None
         self._copies = 0
         self._former: dict[str, tuple[str, SimulatedDisk]] = {}
-        """By host: the disk that its machine had before, and the name of the node."""
-        self._mistaken: set[str] = set()
-        """Hosts whose machines have that disk again, for a while."""
+        """By host: the node name and disk that it had before."""
+        self._swapped_hosts: set[str] = set()
+        """Hosts that are temporarily running with their former disk."""
         self.kinds: dict[str, Callable[[], None]] = {
             "add a member": lambda: self._add(seeded=True),
             "add a member unseeded": lambda: self._add(seeded=False),
             "remove a member": self._remove,
             "replace a member": self._replace,
             "wipe a disk": self._wipe,
-            "copy a disk back": self._copy_back,
+            "roll back a disk": self._roll_back_disk,
             "start a copy": self._start_copy,
             "two changes at once": self._two_changes,
             "transfer": self._transfer,
-            "put a removed disk back": self._put_back,
+            "reattach a removed disk": self._reattach_removed_disk,
         }
 
     def _add(self, *, seeded: bool) -> None:
         leader = self._targets.leader()
-        if leader is None or leader.engine is None or self._learning is not None:
+        if leader is None or leader.engine is None or self._learner_name is not None:
             return
         configuration = leader.engine.configuration()
         if len(configuration.members) >= _MEMBERS_MAX:
             return
-        node = self._waiting(configuration) or self._newcomer()
+        node = self._pick_waiting_node(configuration) or self._start_new_node()
         if not node.is_up:
             return
         self._world.added_uuids.add(node.uuid)
         if seeded:
-            self._learning = node.name
+            self._learner_name = node.name
             request = self._world.clients.change(leader, "learner")
-            leader.requests.append(lambda engine: self._learn(leader, engine, node, request))
+            leader.requests.append(
+                lambda engine: self._start_learner(leader, engine, node, request)
+            )
         else:
             self._change(leader, Change.ADD, node.member)
 
-    def _waiting(self, configuration: Configuration) -> SimulatedNode | None:
-        """A node with an empty disk that nobody has added yet."""
+    def _pick_waiting_node(self, configuration: Configuration) -> SimulatedNode | None:
+        """Return a node with an empty disk that has not been added yet, if any."""
         waiting = [
             node
             for node in self._targets.up()
@@ -88,69 +88,72 @@ class MemberFaults:
         ]
         return self._random.choice(waiting) if waiting else None
 
-    def _newcomer(self) -> SimulatedNode:
-        """Starts a node with an empty disk, often under a name or on a host of a removed one."""
+    def _start_new_node(self) -> SimulatedNode:
+        """Start a node with an empty disk, often reusing a removed member's name or host."""
         removed = self._world.checker.removed_uuids
-        gone = [
+        removed_nodes = [
             node
             for node in self._world.nodes.values()
-            if node.uuid in removed and node.host not in self._mistaken
+            if node.uuid in removed and node.host not in self._swapped_hosts
         ]
-        taken = {node.name for node in self._world.nodes.values()} - {node.name for node in gone}
-        names = sorted({node.name for node in gone} - taken)
+        taken = {node.name for node in self._world.nodes.values()} - {
+            node.name for node in removed_nodes
+        }
+        names = sorted({node.name for node in removed_nodes} - taken)
         name = self._random.choice(names) if names and self._random.random() < 0.5 else ""
         if name:
-            self._world.mark("name used again")
-        if gone and self._random.random() < 0.5:
-            self._world.mark("host used again")
-            node = self._random.choice(gone)
+            self._world.mark("name reused")
+        if removed_nodes and self._random.random() < 0.5:
+            self._world.mark("host reused")
+            node = self._random.choice(removed_nodes)
             self._replace_disk(node, name or self._world.new_name())
         else:
             node = self._world.add_host(name or self._world.new_name())
         node.start()
         return node
 
-    def _learn(
+    def _start_learner(
         self, leader: SimulatedNode, engine: RaftNode, node: SimulatedNode, request: Request
     ) -> None:
-        """As learner.py does: replicate, and let it vote once it is near."""
+        """Add a learner and promote it once it has nearly caught up, as learner.py does."""
         del self._world.clients.open[request]
         try:
             learner.begin(engine, leader.parts, node.member)
         except (NotLeaderError, MembershipBusyError, MembershipRejectedError):
-            self._learning = None
+            self._learner_name = None
             return
-        give_up_at = self._world.now + _LEARNER_PATIENCE_S
+        deadline = self._world.now + _LEARNER_TIMEOUT_S
         self._world.at(
-            self._world.now + 0.05, lambda: self._look(leader, engine, node.member, give_up_at)
+            self._world.now + 0.05,
+            lambda: self._poll_learner(leader, engine, node.member, deadline),
         )
 
-    def _look(
-        self, leader: SimulatedNode, engine: RaftNode, member: Member, give_up_at: float
+    def _poll_learner(
+        self, leader: SimulatedNode, engine: RaftNode, member: Member, deadline: float
     ) -> None:
         if leader.engine is not engine or member.name not in engine.learners():
-            self._learning = None
+            self._learner_name = None
             return
         matched = engine.match_index(member.name)
         if matched > 0 and engine.log.last_index - matched <= 8:
-            self._learning = None
+            self._learner_name = None
 
             def then(outcome: Outcome) -> None:
                 self._world.mark("add failed" if outcome.error else "learner became a member")
                 engine.drop_learner(member.name)
 
             self._change(leader, Change.ADD, member, then)
-        elif self._world.now > give_up_at or self._world.is_healed:
-            self._learning = None
-            self._world.mark("learner given up")
+        elif self._world.now > deadline or self._world.is_healed:
+            self._learner_name = None
+            self._world.mark("learner timed out")
             engine.drop_learner(member.name)
         else:
             self._world.at(
-                self._world.now + 0.05, lambda: self._look(leader, engine, member, give_up_at)
+                self._world.now + 0.05, lambda: self._poll_learner(leader, engine, member, deadline)
             )
 
     def _remove(self) -> None:
-        """Whoever lost its disk goes first: without it the others may be too few."""
+        """Remove a member, preferring one that lost its disk, since it endangers the quorum."""
         leader = self._targets.leader()
         if leader is None or leader.engine is None:
             return
@@ -164,13 +167,13 @@ class MemberFaults:
         return [member.name for member in configuration.members if member.uuid in lost]
 
     def _wipe(self) -> None:
-        """A member's disk is gone. It starts again with an empty one, under its old name."""
+        """Destroy a member's disk, and restart it with an empty one under the same name."""
         leader = self._targets.leader()
         if leader is None or leader.engine is None or not self._can_lose_one(leader.engine):
             return
         member = self._random.choice(leader.engine.configuration().members)
         node = self._world.node_of(member)
-        if node is None or node.host in self._mistaken:
+        if node is None or node.host in self._swapped_hosts:
             return
         self._world.mark("disk lost")
         self._world.lost_uuids.add(member.uuid)
@@ -183,16 +186,17 @@ class MemberFaults:
         self._former[node.host] = node.name, node.disk
         node.replace_disk(name)
 
-    def _put_back(self) -> None:
-        """After a power cut a machine starts with the disk of a removed member.
+    def _reattach_removed_disk(self) -> None:
+        """Restart a host with the disk of a removed member after a power loss.
 
-        Its successor had the address, and mostly the name. It is off meanwhile, runs as a copy
-        elsewhere, or is lost. If not, somebody notices and puts it back.
+        The replacement member had the same address, and usually the same name. Meanwhile it is
+        offline, runs as a copy elsewhere, or is lost. Unless it is lost, the disks are later
+        swapped back.
         """
         leader = self._targets.leader()
         removed = self._world.checker.removed_uuids
         hosts = {host for host, (_, disk) in self._former.items() if disk.uuid in removed}
-        hosts -= self._mistaken
+        hosts -= self._swapped_hosts
         if not hosts or leader is None or leader.engine is None:
             return
         node, successor = self._world.nodes[self._random.choice(sorted(hosts))], ""
@@ -208,7 +212,7 @@ class MemberFaults:
                 self._world.restart_later(other)
         self._exchange_disks(node)
         if is_lost and successor:
-            self._mistaken.discard(node.host)
+            self._swapped_hosts.discard(node.host)
             del self._former[node.host]
             self._world.lost_uuids.add(successor)
             self._world.at(self._world.now + self._random.uniform(0.5, 5.0), self._remove)
@@ -217,7 +221,7 @@ class MemberFaults:
         self._world.at(back_at, lambda: self._exchange_disks(node))
 
     def _exchange_disks(self, node: SimulatedNode) -> None:
-        self._mistaken ^= {node.host}
+        self._swapped_hosts ^= {node.host}
         node.lose_power()
         former = self._former[node.host]
         self._former[node.host] = node.name, node.disk
@@ -225,15 +229,15 @@ class MemberFaults:
         node.free_disk()
         self._world.restart_later(node)
 
-    def _copy_back(self) -> None:
-        """A member stops, its disk is copied, and some time later the copy is put in its place."""
+    def _roll_back_disk(self) -> None:
+        """On one call, copy a stopped member's disk. On a later one, roll back to that copy."""
         leader = self._targets.leader()
         if leader is None or leader.engine is None or self._world.options.rocksdb:
             return
         if self._copied is None:
             node = self._world.node_of(self._random.choice(leader.engine.configuration().members))
             if node is not None and node.is_up:
-                node.end()
+                node.kill()
                 known = node.parts.engine.configuration()
                 self._copied = node, node.disk.copy_to(node), known
                 self._world.restart_later(node)
@@ -242,22 +246,25 @@ class MemberFaults:
         members = leader.engine.configuration().members
         if node.uuid != copy.uuid:
             self._copied = None
-        elif _needs(known, members, node) and self._all_remember_more(leader.engine, node, copy):
+        elif _needs_current_member(known, members, node) and self._all_can_detect_rollback(
+            leader.engine, node, copy
+        ):
             self._copied = None
-            self._world.mark("disk copied back")
+            self._world.mark("disk rolled back")
             self._world.lost_uuids.add(node.uuid)
-            copy.refused_by = {member.uuid for member in members}
+            copy.detected_by = {member.uuid for member in members}
             node.lose_power()
             node.disk = copy
             self._world.restart_later(node)
             self._world.at(self._world.now + self._random.uniform(2.0, 8.0), self._remove)
 
-    def _all_remember_more(
+    def _all_can_detect_rollback(
         self, engine: RaftNode, node: SimulatedNode, copy: SimulatedDisk
     ) -> bool:
-        """Whether each other member has seen a start of the disk that its copy knows nothing of.
+        """Whether every other member has seen this node start since the copy was made.
 
-        If those that have are down together with the disk, more is lost than a cluster bears.
+        If the members that could detect the rollback were down, the cluster would have lost more
+        than it can tolerate.
         """
         known = copy.identity(node.name).boots.ids
         for member in engine.configuration().members:
@@ -270,7 +277,7 @@ class MemberFaults:
         return self._can_lose_one(engine)
 
     def _start_copy(self) -> None:
-        """Somebody starts a second process with a copy of a member's disk, on another host."""
+        """Start a second process on another host, with a copy of a member's disk."""
         leader = self._targets.leader()
         if leader is None or leader.engine is None or self._world.options.rocksdb:
             return
@@ -289,22 +296,22 @@ class MemberFaults:
         if len(known) < 2 or not all(self._has_state(member) for member in (*members, *known)):
             return
         self._copies += 1
-        self._world.mark("copy started beside its member")
+        self._world.mark("copy started alongside its member")
         copy = self._world.add_host(node.name)
         copy.disk = node.disk.copy_to(copy)
-        copy.disk.refused_by = {member.uuid for member in members}
+        copy.disk.detected_by = {member.uuid for member in members}
         copy.start()
 
     def _has_state(self, member: Member) -> bool:
-        """Without it a member knows nobody, and takes whoever calls.
+        """Whether the member has state. Without it, it knows no members and accepts any peer.
 
-        In the product a node has the state before it is a member.
+        In production, a node receives the state before it becomes a member.
         """
         node = self._world.node_of(member)
         return node is None or node.machine.position().index > 0
 
     def _can_lose_one(self, engine: RaftNode) -> bool:
-        """Whether the cluster keeps all data without any one disk."""
+        """Whether the cluster can lose any one disk without losing data."""
         configuration = engine.configuration()
         changing = any(request.kind.endswith("a member") for request in self._world.clients.open)
         return (
@@ -316,7 +323,7 @@ class MemberFaults:
         )
 
     def _replace(self) -> None:
-        """A member dies for good, is removed, and another one comes in its place."""
+        """Stop a member, remove it, and add a new one in its place."""
         leader = self._targets.leader()
         if leader is None or leader.engine is None:
             return
@@ -332,7 +339,7 @@ class MemberFaults:
             lost.lose_power()
 
         def then(outcome: Outcome) -> None:
-            # It runs on, and has to find out.
+            # The old member restarts and must discover that it was removed.
             self._world.restart_later(lost)
             if outcome.error is None:
                 self._world.mark("member replaced")
@@ -363,17 +370,20 @@ class MemberFaults:
             return
         names = sorted(leader.engine.configuration().names - {leader.name})
         recent = list(self._world.checker.terms.values())[-4:]
-        led = [name for name in names if name in recent]
-        target = self._random.choice([None, *names, *led, *led])
+        recent_leaders = [name for name in names if name in recent]
+        target = self._random.choice([None, *names, *recent_leaders, *recent_leaders])
         request = self._world.clients.change(leader, "transfer")
         leader.requests.append(lambda engine: engine.transfer(target, request))
 
 
-def _needs(known: Configuration, members: tuple[Member, ...], node: SimulatedNode) -> bool:
-    """Whether a copy of the node's disk can do nothing without one of today's members.
+def _needs_current_member(
+    known: Configuration, members: tuple[Member, ...], node: SimulatedNode
+) -> bool:
+    """Whether a copy of the node's disk needs a current member to form a quorum.
 
-    It asks the members that it knows. If the node was alone then, it needs nobody to lead.
+    The copy contacts only the members that it knows. If the node was the only member when it was
+    copied, it can elect itself.
     """
-    refusing = {member.uuid for member in members} - {node.uuid}
-    others = [member for member in known.members if member.uuid not in refusing]
+    current = {member.uuid for member in members} - {node.uuid}
+    others = [member for member in known.members if member.uuid not in current]
     return len(others) < majority(len(known.members))

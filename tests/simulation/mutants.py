@@ -1,18 +1,19 @@
-"""The adapter with one of its guards taken out, to prove that the simulation would miss it.
+"""Mutation tests: each mutant disables one safety check, which the simulation must then detect.
 
-A mutant names a product function, a piece of its text, and what stands there instead. The function
-is compiled anew with the change and put back afterwards; a piece that is not found exactly once is
-an error, so that no mutant outlives the code it was made for.
+A mutant names a production function, a piece of its source, and a replacement. The function is
+recompiled with the change and restored afterwards. The piece must occur exactly once, so a mutant
+fails loudly when the code that it targets changes.
 """
 
 from __future__ import annotations
 
 import inspect
 import textwrap
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 from statehouse_cluster import startup
@@ -26,15 +27,12 @@ from statehouse_server.core.apply import engine as apply_engine
 from statehouse_server.core.apply import preconditions
 from statehouse_server.core.apply.sessions import Sessions
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 Owner = type | ModuleType
 
 
 @dataclass(frozen=True)
 class Edit:
-    """One function of the product, and what of it is replaced by what."""
+    """A source replacement in one production function."""
 
     owner: Owner
     function: str
@@ -46,14 +44,14 @@ class Edit:
         # An edit may follow another one of the same function.
         text = getattr(original, "mutated_text", None) or _text_of(original)
         if text.count(self.old) != 1:
-            raise LookupError(f"{self.function} does not hold {self.old!r} exactly once")
+            raise LookupError(f"{self.function} does not contain {self.old!r} exactly once")
         text = text.replace(self.old, self.new)
         # A nested definition lets the zero-argument super() find its class.
         nested = (
             f"def make(__class__):\n{textwrap.indent(text, '    ')}\n    return {self.function}"
         )
         names: dict[str, Any] = {}
-        # The product's own text, changed in one place by a constant of this file.
+        # Safe: this is our own source, changed by a constant from this file.
         exec(f"from __future__ import annotations\n{nested}", original.__globals__, names)
         function = names["make"](self.owner)
         function.mutated_text = text
@@ -66,13 +64,13 @@ def _text_of(function: Any) -> str:
 
 @dataclass(frozen=True)
 class Mutant:
-    """A guard taken out, by one or more edits."""
+    """One or more edits that disable a safety check."""
 
     name: str
     edits: tuple[Edit, ...]
 
 
-def _one(name: str, owner: Owner, function: str, old: str, new: str) -> Mutant:
+def _mutant(name: str, owner: Owner, function: str, old: str, new: str) -> Mutant:
     return Mutant(name, (Edit(owner, function, old, new),))
 
 
@@ -83,57 +81,57 @@ _FIRST_FLUSH = """self.log.flush()
     super()._onTick("""
 
 _ALL = (
-    _one(
-        "stale acknowledgements count",
+    _mutant(
+        "stale acknowledgements accepted",
         rules,
         "is_valid_ack",
         "return ack_term == own_term and is_leader",
         "return is_leader",
     ),
-    _one(
+    _mutant(
         "always truncate",
         rules,
         "match_append",
         "if index > log.last_index or log.term_at(index) != term:",
         "if True:",
     ),
-    _one(
+    _mutant(
         "truncate on a heartbeat",
         RaftNode,
         "_append_from_leader",
         "start = self.log.last_index",
         "start = match.verified",
     ),
-    _one(
-        "acknowledge the own log end",
+    _mutant(
+        "acknowledge unverified entries",
         RaftNode,
         "_append_from_leader",
         "self._ack_override = match.verified + 1",
         "self._ack_override = self.log.last_index + 1",
     ),
-    _one(
+    _mutant(
         "commit not capped",
         rules,
         "cap_commit",
         "return min(leader_commit, last_verified)",
         "return leader_commit",
     ),
-    _one(
+    _mutant(
         "votes counted twice",
         rules.VoteTally,
         "record",
         "if voter in self._voters:",
         "if False:",
     ),
-    _one(
-        "no flush before an answer",
+    _mutant(
+        "no flush before a response",
         RaftTransport,
         "send",
         'if message["type"] in _HELD_UNTIL_SYNC:',
         "if False:",
     ),
-    _one(
-        "no flush at the end of a round", RaftNode, _TICK, _LAST_FLUSH, "self._transport.release("
+    _mutant(
+        "no flush at the end of a tick", RaftNode, _TICK, _LAST_FLUSH, "self._transport.release("
     ),
     Mutant(
         "no flush before the leader counts itself",
@@ -144,50 +142,50 @@ _ALL = (
             Edit(RaftNode, "_SyncObj__onBecomeLeader", "self.log.flush()", "pass"),
         ),
     ),
-    _one(
+    _mutant(
         "vote not durable",
         RaftLog,
         "setCurrentTerm",
         "self.journal.set_term_and_vote(term, votedForNodeId)",
         "self.journal.set_term_and_vote(term, None)",
     ),
-    _one(
+    _mutant(
         "reads without a round",
         ReadIndex,
         "take_ready",
         "acks * 2 <= len(other_voters) + 1 or applied_index",
         "applied_index",
     ),
-    _one(
+    _mutant(
         "reads without an echo",
         RaftNode,
         "_on_append_response",
         'self._record_read_ack(node, message["x_round"])',
         "self._record_read_ack(node, self._reads.round)",
     ),
-    _one(
+    _mutant(
         "reads before the no-op",
         RaftNode,
         "_serve_reads",
         "if self.is_ready() and self._reads.start_round",
         "if self._reads.start_round",
     ),
-    _one(
-        "membership guard off",
+    _mutant(
+        "concurrent membership changes",
         RaftNode,
         "_may_change_configuration",
         "return self.is_ready() and not self.log.changes_above(self.applied_index())",
         "return True",
     ),
-    _one(
-        "a level that one member knows",
+    _mutant(
+        "feature level raised too early",
         RaftNode,
         "_raise_level",
         "level = min(",
         "level = max(",
     ),
-    _one(
-        "configuration from what is applied only",
+    _mutant(
+        "uncommitted configuration ignored",
         RaftNode,
         "_latest_configuration",
         "return configuration.apply_changes(self._applied_configuration, unapplied)",
@@ -216,8 +214,8 @@ _ALL = (
             ),
         ),
     ),
-    _one(
-        "a snapshot acknowledges the own log end",
+    _mutant(
+        "snapshot acknowledges unverified entries",
         RaftNode,
         "_on_snapshot_offer",
         "self._ack_override = position.index + 1",
@@ -226,14 +224,14 @@ _ALL = (
 )
 
 _ALL += (
-    _one(
+    _mutant(
         "an early echo of any term",
         RaftNode,
         "_peek",
         'message["x_term"] != self.term() or ',
         "",
     ),
-    _one(
+    _mutant(
         "messages handled while the disk writes",
         RaftNode,
         "_await_disk",
@@ -243,8 +241,8 @@ _ALL += (
 )
 
 _ALL += (
-    _one(
-        "receipts not asked for",
+    _mutant(
+        "receipts not checked",
         Sessions,
         "find_receipt",
         "if sequence > session.highest:",
@@ -254,7 +252,7 @@ _ALL += (
 
 _ALL += (
     Mutant(
-        "a removed node removes its callers",
+        "removed node evicts its peers",
         (
             Edit(
                 admission,
@@ -272,21 +270,21 @@ _ALL += (
             ),
         ),
     ),
-    _one(
-        "an older copy is taken back",
+    _mutant(
+        "rolled-back disk accepted",
         rollback_detection,
         "detect_rollback",
         "if seen.count > boots.count:",
         'if True:\n        return ""\n    if seen.count > boots.count:',
     ),
-    _one(
-        "a copy speaks for its member",
+    _mutant(
+        "cloned disk accepted",
         rollback_detection.RollbackDetector,
         "check",
         "if boot == seen.boot:",
         "if True:",
     ),
-    _one(
+    _mutant(
         "a removed disk votes for its successor",
         RaftNode,
         "_is_guest",
@@ -296,22 +294,22 @@ _ALL += (
 )
 
 _ALL += (
-    _one(
-        "a lease counts whoever holds it",
+    _mutant(
+        "lease holder not checked",
         preconditions,
         "conflict_of",
         "holds = exists and commit_ts == precondition.number",
         "holds = exists",
     ),
-    _one(
-        "a renewal does not count",
+    _mutant(
+        "lease renewal ignored",
         apply_engine.Engine,
         "_is_over",
         "if lease is None or lease.renewed_at != ending.number:",
         "if lease is None:",
     ),
-    _one(
-        "a retry gets another sum",
+    _mutant(
+        "retried increment returns a wrong value",
         apply_engine,
         "repeated_answer",
         "int(record_value(record))",
@@ -324,7 +322,7 @@ MUTANTS = {mutant.name: mutant for mutant in _ALL}
 
 @contextmanager
 def mutation(name: str) -> Iterator[None]:
-    """The product with one mutant in it, or as it is for an empty name."""
+    """Apply the named mutant while the context is active. An empty name applies none."""
     with ExitStack() as stack:
         for edit in MUTANTS[name].edits if name else ():
             mutated = edit.mutated()

@@ -1,19 +1,18 @@
-"""What befalls the network of a simulated cluster: one function a kind of fault."""
+"""Network faults, with one method for each kind."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from tests.simulation.network import Pair
     from tests.simulation.targets import Targets
     from tests.simulation.world import World
 
 
 class NetworkFaults:
-    """Nothing here ends a process; everything is over when the world is healed."""
+    """Injects network faults. They all end when the cluster is healed."""
 
     def __init__(self, world: World, targets: Targets) -> None:
         self._world = world
@@ -22,7 +21,7 @@ class NetworkFaults:
         self._targets = targets
         self.kinds: dict[str, Callable[[], None]] = {
             "partition": self._partition,
-            "one way": self._one_way,
+            "one-way partition": self._one_way,
             "isolated leader": self._isolated_leader,
             "leader cut off with a follower": self._cut_off_leader,
             "clog": self._clog,
@@ -33,7 +32,7 @@ class NetworkFaults:
             "users cut off": self._users_cut_off,
         }
 
-    # -- Cut
+    # -- Partitions
 
     def _partition(self) -> None:
         names = self._targets.hosts
@@ -41,13 +40,15 @@ class NetworkFaults:
         self._block({(a, b) for a in names for b in names if (a in one_side) != (b in one_side)})
 
     def _one_way(self) -> None:
-        """Somebody, often the leader, can be heard and does not hear, or hears and is not heard."""
+        """Let one node, often the leader, only send or only receive."""
         node = self._targets.some_node()
         if node is None:
             return
         others = [name for name in self._targets.hosts if name != node.host]
-        heard = self._random.random() < 0.5
-        self._block_all({(other, node.host) if heard else (node.host, other) for other in others})
+        can_send = self._random.random() < 0.5
+        self._block_all(
+            {(other, node.host) if can_send else (node.host, other) for other in others}
+        )
 
     def _isolated_leader(self) -> None:
         leader = self._targets.leader()
@@ -57,7 +58,7 @@ class NetworkFaults:
             self._block(outward | {(b, a) for a, b in outward})
 
     def _cut_off_leader(self) -> None:
-        """It goes on taking writes that a minority holds and nobody may commit."""
+        """Cut off the leader and one follower, so that it appends entries it may not commit."""
         leader = self._targets.leader()
         if leader is None:
             return
@@ -73,17 +74,17 @@ class NetworkFaults:
         )
 
     def _block(self, pairs: set[Pair]) -> None:
-        """Now and then with holes."""
+        """Block the pairs, or sometimes only some of them."""
         if self._random.random() < 0.3:
-            share = self._random.choice((0.5, 0.9))
-            pairs = {pair for pair in sorted(pairs) if self._random.random() < share}
+            fraction = self._random.choice((0.5, 0.9))
+            pairs = {pair for pair in sorted(pairs) if self._random.random() < fraction}
         self._block_all(pairs)
 
     def _block_all(self, pairs: set[Pair]) -> None:
         self._network.block(pairs)
         self._world.at(self._until(), lambda: self._network.unblock(pairs))
 
-    # -- Slow
+    # -- Delays
 
     def _clog(self) -> None:
         pairs = self._some_pairs(0.4)
@@ -92,19 +93,19 @@ class NetworkFaults:
 
     def _slow_links(self) -> None:
         pairs = self._some_pairs(0.5)
-        most_s = self._random.choice((0.05, 0.2, 0.8))
-        self._network.slow_s.update(dict.fromkeys(pairs, most_s))
+        max_delay_s = self._random.choice((0.05, 0.2, 0.8))
+        self._network.slow_s.update(dict.fromkeys(pairs, max_delay_s))
 
-        def mend() -> None:
+        def recover() -> None:
             for pair in pairs:
                 self._network.slow_s.pop(pair, None)
 
-        self._world.at(self._until(), mend)
+        self._world.at(self._until(), recover)
 
-    # -- Broken
+    # -- Broken connections
 
     def _flapping(self) -> None:
-        """The links of one node come and go, too quickly for anybody to settle down."""
+        """Break and restore one node's links faster than the cluster can stabilize."""
         node = self._targets.some_node()
         if node is None:
             return
@@ -135,11 +136,11 @@ class NetworkFaults:
         self._network.hidden |= names
         self._world.at(self._until(), lambda: self._network.hidden.difference_update(names))
 
-    # -- Whom, and for how long
+    # -- Targets and durations
 
-    def _some_pairs(self, share: float) -> list[Pair]:
+    def _some_pairs(self, fraction: float) -> list[Pair]:
         names = self._targets.hosts
-        return [(a, b) for a in names for b in names if a != b and self._random.random() < share]
+        return [(a, b) for a in names for b in names if a != b and self._random.random() < fraction]
 
     def _until(self) -> float:
         return self._world.now + self._random.uniform(0.1, self._world.options.fault_s)

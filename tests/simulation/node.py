@@ -1,13 +1,14 @@
-"""One simulated node: the product's consensus on a clock, a disk and a network in memory.
+"""One simulated node: the production consensus code on a virtual clock, disk and network.
 
-Real are identity, start, journal, Raft, admission and the parts that hold them together
-(`startup.Parts`). A round does what consensus.py does in one. The process can end (a kill keeps
-what the machine holds, a power loss keeps what was synced) and start again. Between rounds it
-sleeps until something arrives or a deadline of its engine has passed.
+Identity, startup, journal, Raft, admission and `startup.Parts` are real. A tick does what it does
+in consensus.py. The process can be killed (unsynced data survives) or lose power (only synced data
+is certain to survive), and restart. Between ticks it sleeps until a message arrives or a deadline
+passes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -26,52 +27,50 @@ from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.model import Submission
 from statehouse_server.storage.table_rows import StoreFailedError
 
-from tests.simulation.disk import CrashingNote, SimulatedDisk, WatchedJournal
+from tests.simulation.disk import CountingJournal, CrashingInstallMarker, SimulatedDisk
 from tests.simulation.files import Crash
-from tests.simulation.holders import SimulatedEndings
+from tests.simulation.holders import SimulatedExpiry
 from tests.simulation.links import SimulatedLinks
+from tests.simulation.machine import SimulatedMachine
+from tests.simulation.monitor import NodeMonitor
 from tests.simulation.snapshots import SimulatedConnections
-from tests.simulation.watch import Watch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_server.core.model import Submission
-
-    from tests.simulation.machine import SimulatedMachine
     from tests.simulation.network import Connection
     from tests.simulation.world import World
 
+
 _SLEEP_S_MAX = 1.0
-"""A round that nobody needs, now and then, is harmless and finds a deadline that was missed."""
+"""An occasional extra tick is harmless, and catches a missed deadline."""
 
 LATEST_LEVEL = LEVEL_MIN + 7
-"""What the latest release knows. When the cluster is healed, all nodes run that."""
+"""The feature level of the newest simulated release. All nodes run it after healing."""
 
 _REPORTS = {
-    "truncated a torn write left by a crash": "journal: truncated a torn write left by a crash",
+    "truncated a torn write left by a crash": "torn write truncated",
     "completing the installation": "interrupted install finished",
     "installed the snapshot": "snapshot installed",
-    "this node was removed": "removed node noted it",
+    "this node was removed": "node learned of its removal",
 }
-"""How lines of a node's log begin, and what they are counted as."""
+"""Prefixes of log messages, and the coverage counters that they increment."""
 
 
-class Ended(Exception):
-    """The process ended while it waited for its disk."""
+class ProcessStopped(Exception):
+    """The process stopped while it was waiting for its disk."""
 
 
 class Inbox:
-    """Stands where the poller stands: outcomes go out first, then what arrived is handed on."""
+    """Replaces the poller: delivers outcomes first, then dispatches incoming events."""
 
     def __init__(self, node: SimulatedNode) -> None:
         self.events: list[Callable[[], None]] = []
         self._node = node
 
     def poll(self, timeout_s: float) -> None:
-        self._node.hand_out()
+        self._node.deliver_outcomes()
         self._node.take_reads()
         events, self.events = self.events, []
         for event in events:
@@ -79,35 +78,35 @@ class Inbox:
 
 
 class SimulatedNode:
-    """A process on a host of its own, up or down; `name` and disk may be replaced."""
+    """A host and its process, which may be up or down. Its name and disk can be replaced."""
 
     parts: startup.Parts
-    """Of the process that runs, or ran last."""
+    """The components of the current or most recent process."""
     links: SimulatedLinks
 
     def __init__(self, world: World, host: str, name: str) -> None:
         self.host = host
         self.name = name
         self.clock_ahead_us = 0
-        """How wrong this machine's wall clock is."""
+        """The skew of this machine's wall clock."""
         self.disk = SimulatedDisk(world, self)
         self.engine: RaftNode | None = None
-        self.has_room = True
-        """Whether clients may still write, as DiskReserve would say."""
+        self.has_disk_space = True
+        """Whether there is enough disk space for client writes."""
         self.sync_s = world.options.sync_s
-        """How long this disk takes for a sync."""
-        self.level = FEATURE_LEVEL if world.options.trimmers else LEVEL_MIN
-        """The highest feature level that its program knows."""
+        """The duration of a sync on this disk."""
+        self.level = FEATURE_LEVEL if world.options.retention else LEVEL_MIN
+        """The highest feature level that its release supports."""
         self._level_needed = LEVEL_MIN
         self.lag_s = 0.0
-        """How long ago, within the round under way, it began."""
-        self.life = 0
-        """Which process this is, counted from one."""
+        """The disk time spent so far in the current tick."""
+        self.incarnation = 0
+        """How many times the process has been started."""
         self.requests: list[Callable[[RaftNode], None]] = []
         self.reads: list[Callable[[RaftNode], None]] = []
-        """Requests that need not wait for the disk."""
+        """Reads, which are accepted even during a disk write."""
         self.crash_in_install = ""
-        """Where the next install of a snapshot is cut short: "before", "between" or "after"."""
+        """Where the next snapshot install crashes: "before", "between" or "after" its steps."""
         self._world = world
         self._wake_at: float | None = None
         self._busy_until = 0.0
@@ -122,7 +121,7 @@ class SimulatedNode:
 
     @property
     def label(self) -> str:
-        """Its name; with the host, where the two differ."""
+        """Its name, and its host if that differs."""
         return self.name if self.name == self.host else f"{self.name} on {self.host}"
 
     @property
@@ -135,21 +134,21 @@ class SimulatedNode:
 
     @property
     def member(self) -> Member:
-        """The node as it would be added."""
+        """The node as a cluster member."""
         return Member(self.name, self.uuid, f"{self.host}:1", f"{self.host}:2")
 
     @property
     def machine(self) -> SimulatedMachine:
         return self.disk.machine
 
-    # -- Life and death
+    # -- Starting and stopping
 
     def start(self) -> None:
-        """Starts the process; a disk that fails meanwhile ends it again."""
-        if self.is_up or self.disk.is_refused:
+        """Start the process. If a disk fault interrupts startup, it is retried later."""
+        if self.is_up or self.disk.is_rejected:
             return
-        self.life += 1
-        self._choose_program()
+        self.incarnation += 1
+        self._choose_release()
         self.machine.start()
         try:
             self._assemble()
@@ -157,23 +156,23 @@ class SimulatedNode:
             self.lose_power()
             self._world.restart_later(self)
         except (OSError, JournalFailedError):
-            self._world.mark("start failed by its disk")
-            self.end()
+            self._world.mark("startup failed with a disk error")
+            self.kill()
             self._world.restart_later(self)
-        except (startup.StartupError, IdentityError) as refusal:
-            if "feature level" in str(refusal):
-                self._need_later_program()
+        except (startup.StartupError, IdentityError) as error:
+            if "feature level" in str(error):
+                self._require_upgrade()
                 return
-            self._world.mark("start refused")
-            self.disk.is_refused = True
-            self.end()
+            self._world.mark("startup rejected")
+            self.disk.is_rejected = True
+            self.kill()
         else:
             self._busy_until, self.lag_s = self._world.now + self.lag_s, 0.0
             self._wake_at = None
             self.wake(self._world.now)
 
     def _assemble(self) -> None:
-        """As `startup.start_parts`, without threads and sockets."""
+        """Assemble the node like `startup.start_parts`, without threads and sockets."""
         world, disk = self._world, self.disk
         identity = startup.identify(settings := replace(disk.settings(self.name), level=self.level))
         disk.uuid = identity.uuid
@@ -183,11 +182,11 @@ class SimulatedNode:
             self.machine,
             disk.files,
             self.report,
-            partial(WatchedJournal.open_watched, world),
+            partial(CountingJournal.open_counting, world),
             boot_id=f"{world.random.getrandbits(64):016x}",
         )
         world.checker.started(self.disk_id, journal.term, journal.vote)
-        self._renew()
+        self._reset_process_state()
         admission = Admission(
             startup.build_hello(settings, identity),
             lambda cluster_id: self.parts.adopt_cluster(cluster_id),
@@ -199,7 +198,7 @@ class SimulatedNode:
             seen=identity.peers,
         )
         self.links = SimulatedLinks(self, world.network, admission)
-        randomness = Random(f"{world.options.seed} {self.host} {self.life}")
+        randomness = Random(f"{world.options.seed} {self.host} {self.incarnation}")
         self.snapshots = SnapshotTransfer(
             outgoing=settings.directory.outgoing,
             incoming=settings.directory.incoming,
@@ -211,7 +210,7 @@ class SimulatedNode:
             report=self.report,
         )
         engine = RaftNode(
-            offload=self._run_beside_disk if world.options.attends else None,
+            offload=self._offload if world.options.offloads_writes else None,
             name=identity.name,
             uuid=identity.uuid,
             journal=journal,
@@ -237,141 +236,141 @@ class SimulatedNode:
             poller=self.inbox,
             gate=None,
             wakeup=None,
-            note=CrashingNote(note, self.maybe_crash),
+            note=CrashingInstallMarker(note, self.maybe_crash),
             listener=None,
             report=self.report,
         )
         self.engine = engine
-        self.endings = SimulatedEndings(self) if self._world.options.holders else None
+        self.expiry = SimulatedExpiry(self) if self._world.options.holders else None
 
-    def _renew(self) -> None:
-        """What a process does not know of the one before."""
+    def _reset_process_state(self) -> None:
+        """Reset the state that does not survive a restart."""
         world = self._world
         self.requests, self.reads = [], []
-        self.watch, self.inbox = Watch(world, self), Inbox(self)
-        self._disk_chance = Random(f"disk {world.options.seed} {self.host} {self.life}")
+        self.monitor, self.inbox = NodeMonitor(world, self), Inbox(self)
+        self._disk_random = Random(f"disk {world.options.seed} {self.host} {self.incarnation}")
         self.awaits_disk = False
 
-    def _choose_program(self) -> None:
-        """Somebody may have installed a later release, or gone back to an earlier one."""
+    def _choose_release(self) -> None:
+        """Randomly upgrade or downgrade the node's release."""
         if not self._world.options.upgrades:
             return
         if self._world.is_healed:
             self.level = LATEST_LEVEL
             return
-        random = Random(f"program {self._world.options.seed} {self.host} {self.life}")
-        level = self.level + random.choice((1, 2) if self.life == 1 else (-2, -1, 0, 1))
+        random = Random(f"program {self._world.options.seed} {self.host} {self.incarnation}")
+        level = self.level + random.choice((1, 2) if self.incarnation == 1 else (-2, -1, 0, 1))
         self.level = min(max(level, self._level_needed), LATEST_LEVEL)
         self._level_needed = LEVEL_MIN
 
-    def _need_later_program(self) -> None:
-        self._world.mark("earlier program refused")
+    def _require_upgrade(self) -> None:
+        self._world.mark("old release rejected")
         self._level_needed = self.level + 1
-        self.end()
+        self.kill()
         self._world.restart_later(self)
 
     def report(self, line: str) -> None:
-        for beginning, mark in _REPORTS.items():
-            if line.startswith(beginning):
+        for prefix, mark in _REPORTS.items():
+            if line.startswith(prefix):
                 self._world.mark(mark)
 
-    def end(self) -> None:
-        """The process ends; the machine it runs on goes on, and so do its sockets' last words."""
-        self._world.network.process_ended(self)
-        self._let_go()
+    def kill(self) -> None:
+        """Kill the process. The machine keeps running, and closes its sockets."""
+        self._world.network.on_process_stopped(self)
+        self._detach()
         self.disk.files.kill()
         self.machine.kill()
 
     def lose_power(self) -> None:
-        """What was not synced is lost, kept or torn; the machine says goodbye to nobody."""
+        """Cut the power: unsynced data is lost, kept or torn, and peers may not be notified."""
         if self._world.random.random() < 0.5:
-            self._world.network.process_ended(self)
+            self._world.network.on_process_stopped(self)
         else:
             self._world.network.machine_lost(self)
-        self._let_go()
+        self._detach()
         self.disk.files.crash(self._world.random)
         self.machine.lose_power(self._world.random)
 
-    def _let_go(self) -> None:
+    def _detach(self) -> None:
         if self.engine is not None:
             self.links.close()
         self.engine = None
         self.lag_s = 0.0
-        self._world.clients.node_ended(self)
-        self._world.users.node_ended(self)
+        self._world.clients.on_node_stopped(self)
+        self._world.users.on_node_stopped(self)
 
     def replace_disk(self, name: str) -> None:
-        """Ends the process for good. The next one has an empty disk, and this name."""
+        """Stop the process. The next one starts with an empty disk and this name."""
         if self.is_up:
-            self.end()
+            self.kill()
         self.name = name
         self.disk = SimulatedDisk(self._world, self)
 
     def free_disk(self) -> None:
-        """Somebody made room on it."""
-        self.disk.files.is_full, self.has_room = False, True
+        """Free disk space."""
+        self.disk.files.is_full, self.has_disk_space = False, True
 
     def heal(self) -> None:
-        """Nothing is wrong with its machine any more, but for what a disk is about to do."""
+        """End this machine's faults, except for disk faults that are already scheduled."""
         self.crash_in_install = ""
         self.free_disk()
         self.sync_s = self._world.options.sync_s
         if self._world.options.upgrades and self.is_up:
-            self.end()
+            self.kill()
         self.start()
 
     def pause(self, until: float) -> None:
-        """The process stands still and does not know it."""
+        """Suspend the process without its knowledge."""
         self._busy_until = max(self._busy_until, until)
 
-    # -- For who serves users here
+    # -- Used by service.py
 
     def now_us(self) -> int:
-        """This machine's wall clock."""
+        """Return this machine's wall clock time."""
         return self._world.begin_us + int(self._world.now * 1e6) + self.clock_ahead_us
 
-    def met(self, what: str) -> None:
-        self._world.mark(what)
+    def mark(self, name: str) -> None:
+        self._world.mark(name)
 
-    def decided(self, submission: Submission, answer: object) -> None:
-        """An op id was answered; whoever asks again gets the same answer."""
-        self._world.decided(self.name, submission, answer)
+    def decided(self, submission: Submission, result: object) -> None:
+        """Report the result of a commit, so that retries can be compared with it."""
+        self._world.decided(self.name, submission, result)
 
-    # -- Rounds
+    # -- Ticks
 
     def wake(self, at: float) -> None:
-        """Runs a round at `at`, or as soon after it as the node can."""
+        """Schedule a tick at time `at`, or as soon afterwards as the node is free."""
         at = max(at, self._busy_until)
         if self._wake_at is None or at < self._wake_at:
             self._wake_at = at
             self._world.at(at, lambda: self._run(at))
 
-    def try_to(self, event: Callable[[], None]) -> None:
-        """As `notice`, if there is a process."""
+    def enqueue_if_up(self, event: Callable[[], None]) -> None:
+        """Like `enqueue`, but ignored if the process is down."""
         if self.is_up:
-            self.notice(event)
+            self.enqueue(event)
 
-    def notice(self, event: Callable[[], None]) -> None:
-        """Something reaches the process: it is handled in its next round."""
+    def enqueue(self, event: Callable[[], None]) -> None:
+        """Queue an event for the next tick."""
         self.inbox.events.append(event)
         self.wake(self._world.now)
 
-    def take(self, connection: Connection, payload: bytes) -> None:
-        """A message arrives."""
+    def receive(self, connection: Connection, payload: bytes) -> None:
+        """Queue an incoming message."""
         if self.engine is not None:
             self._world.trace(self.host, connection.link.node.host, payload)
             self.inbox.events.append(partial(self.links.on_payload, connection, payload))
             self.wake(self._world.now + self._world.random.uniform(0.0, 0.004))
 
-    def _run_beside_disk(self, work: Callable[[], None], attend: Callable[[], bool]) -> None:
-        """As `poller.offload`: the world goes on while the disk works, and so does `attend`."""
-        world, engine, lag_s, chance = self._world, self.engine, self.lag_s, self._disk_chance
-        self.awaits_disk, attends = True, True
-        for _ in range(chance.randint(0, 4)):
-            world.run_until(world.now + chance.uniform(0.0, 0.005 + self.sync_s))
+    def _offload(self, work: Callable[[], None], keep_alive: Callable[[], bool]) -> None:
+        """Like `poller.offload`: run the simulation and `keep_alive` while the disk works."""
+        world, engine, lag_s, random = self._world, self.engine, self.lag_s, self._disk_random
+        self.awaits_disk, is_polling = True, True
+        for _ in range(random.randint(0, 4)):
+            world.run_until(world.now + random.uniform(0.0, 0.005 + self.sync_s))
             if self.engine is not engine:
-                raise Ended
-            attends = attends and attend()
+                raise ProcessStopped
+            is_polling = is_polling and keep_alive()
         work()
         self.awaits_disk, self.lag_s = False, lag_s
 
@@ -386,47 +385,47 @@ class SimulatedNode:
             self.wake(self._busy_until)
             return
         try:
-            self._round(self.engine)
-        except Ended:
+            self._tick(self.engine)
+        except ProcessStopped:
             return
         except Crash:
-            self._world.mark("crashed at an operation of its disk")
+            self._world.mark("crashed at a disk operation")
             self.lose_power()
             self._world.restart_later(self)
             return
         except OutdatedNodeError:
-            self._need_later_program()
+            self._require_upgrade()
             return
         except StaleDataDirectoryError:
-            self._world.mark("old copy refused")
-            self._world.checker.old_copy(self.label, is_one=bool(self.disk.refused_by))
-            self.disk.is_refused = True
-            self.end()
+            self._world.mark("rolled-back disk rejected")
+            self._world.checker.rolled_back(self.label, is_copy=bool(self.disk.detected_by))
+            self.disk.is_rejected = True
+            self.kill()
             return
         except (OSError, JournalFailedError, StoreFailedError):
-            self._world.mark("stopped by an error of its disk")
-            self._world.random.choice((self.end, self.lose_power))()
+            self._world.mark("stopped by a disk error")
+            self._world.random.choice((self.kill, self.lose_power))()
             self._world.restart_later(self)
             return
-        self.watch.round_ended(self.engine)
-        self._rest(self.engine)
+        self.monitor.after_tick(self.engine)
+        self._schedule_next_tick(self.engine)
 
-    def _round(self, engine: RaftNode) -> None:
-        """As `Consensus._round`."""
+    def _tick(self, engine: RaftNode) -> None:
+        """Run one tick, like `Consensus._tick`."""
         requests, self.requests = self.requests, []
         for request in requests:
             request(engine)
         self.take_reads()
-        if self.endings is not None:
-            self.endings.look(engine, self._world.now)
+        if self.expiry is not None:
+            self.expiry.poll(engine, self._world.now)
         engine.step(0.0)
         self.snapshots.tick()
         self.parts.install_fetched()
         self.parts.note_removal()
-        self.hand_out()
+        self.deliver_outcomes()
 
-    def _rest(self, engine: RaftNode) -> None:
-        """The round took its time; the next one comes when there is something to do."""
+    def _schedule_next_tick(self, engine: RaftNode) -> None:
+        """Account for the duration of the tick, and schedule the next one."""
         now, random = self._world.now, self._world.random
         took_s = self.lag_s + random.uniform(5e-4, 0.004)
         self.lag_s = 0.0
@@ -437,15 +436,15 @@ class SimulatedNode:
             due_at = min(engine.next_deadline(), now + _SLEEP_S_MAX)
             self.wake(max(due_at, now) + random.uniform(0.0, self._world.options.timing.poll_s))
 
-    def run_beside(self, life: int, job: Callable[[], None]) -> None:
-        """Runs a job as another thread of this process; its syncs do not hold up the rounds."""
-        if not self.is_up or self.life != life:
+    def run_in_background(self, incarnation: int, job: Callable[[], None]) -> None:
+        """Run a job as if on another thread of this process: its syncs do not delay ticks."""
+        if not self.is_up or self.incarnation != incarnation:
             return
         lag_s = self.lag_s
         try:
             job()
         except Crash:
-            self._world.mark("crashed beside a round")
+            self._world.mark("crashed in a background job")
             self.lose_power()
             self._world.restart_later(self)
         else:
@@ -456,11 +455,11 @@ class SimulatedNode:
         for read in reads:
             read(self.engine)
 
-    def hand_out(self) -> None:
-        """Outcomes go to the clients: before each wait, and at the end of a round."""
+    def deliver_outcomes(self) -> None:
+        """Deliver outcomes to clients, before each wait and at the end of a tick."""
         if self.engine is not None:
             for outcome in self.engine.take_outcomes():
-                outcome.ticket.ended(self, outcome)
+                outcome.ticket.on_outcome(self, outcome)
 
     def maybe_crash(self, where: str) -> None:
         if self.crash_in_install == where:

@@ -1,8 +1,8 @@
-"""What a seed decides before its run begins: the cluster, its limits, its network and its faults.
+"""The parameters that a seed determines: cluster size, limits, network and fault rates.
 
-Each run has its own mix, so that between them they meet combinations nobody would think of. Most
-are short and wild; some are long, as real operation is: hundreds of cuts of the log, and clients
-that the cluster forgets because a clock jumped by hours.
+Every run has its own mix, so that many runs cover combinations that nobody would write by hand.
+Most runs are short and intense. Some are long, like real operation: they have hundreds of log
+compactions, and client sessions that expire because a clock jumped by hours.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from random import Random
 
 from statehouse_cluster.settings import Bounds, Timing
 
-CALM = Timing()
+PRODUCTION = Timing()
 QUICK = Timing(
     heartbeat_s=0.05,
     election_min_s=0.25,
@@ -23,24 +23,24 @@ QUICK = Timing(
     transfer_s=0.4,
 )
 
-HASTY = replace(QUICK, heartbeat_s=0.03, election_min_s=0.15, election_max_s=0.2)
+FASTEST = replace(QUICK, heartbeat_s=0.03, election_min_s=0.15, election_max_s=0.2)
 
 FAULTS = (
     "kill",
-    "kill of all",
+    "kill all",
     "power loss",
-    "power loss of all",
+    "power loss everywhere",
     "crash at an operation",
     "crash in an install",
     "disk error",
     "failing sync",
     "full disk",
-    "no room for writes",
+    "low disk space",
     "slow disk",
     "pause",
     "clock jump",
     "partition",
-    "one way",
+    "one-way partition",
     "isolated leader",
     "leader cut off with a follower",
     "clog",
@@ -54,137 +54,139 @@ FAULTS = (
     "remove a member",
     "replace a member",
     "wipe a disk",
-    "copy a disk back",
+    "roll back a disk",
     "start a copy",
     "two changes at once",
     "transfer",
-    "put a removed disk back",
+    "reattach a removed disk",
 )
 
 OPERATION_BYTES = 180
-"""What one operation of a transaction takes in the log beside its value, at most."""
+"""The maximum log overhead of one operation, in addition to its value."""
 
-HELD_SHARE = 12
-"""So many times its usual size a log may have while a follower needs it."""
+HELD_LOG_FACTOR = 12
+"""The log may grow by this factor while a follower needs it."""
 
 UPGRADES_FROM = 1_000_000
-"""The first seed whose nodes are upgraded meanwhile."""
+"""The first seed with upgrades and downgrades."""
 
 HOLDERS_FROM = 2_000_000
-"""The first seed with holders of leases, and values that expire."""
+"""The first seed with lease holders and expiring values."""
 
 BOOKINGS_FROM = 3_000_000
-"""From this seed on programs also book what they see to be free."""
+"""The first seed with booking clients."""
 
-FORGETTERS_FROM = 4_000_000
-"""From this seed on programs also erase values, and remove agents."""
+ERASERS_FROM = 4_000_000
+"""The first seed with clients that erase values and remove agents."""
 
-TRIMMERS_FROM = 5_000_000
-"""From this seed on rules of retention trim what these programs write, and clocks jump often."""
+RETENTION_FROM = 5_000_000
+"""The first seed with retention rules for those clients' data, and frequent clock jumps."""
 
-_DISKS_RETURN = (3, 6)
-"""In seeds that end in these digits, disks of removed members come back. The others are the runs
-they were before there was this fault."""
+_REATTACH_DIGITS = (3, 6)
+"""Seeds that end in these digits reattach the disks of removed members.
 
-_FAULTS_A_SECOND_MAX = 5.0
-"""More would leave nothing whole that a fault could break."""
-_OTHERS_A_SECOND_MAX = 1.5
-"""Of the faults beside those that a run is made for."""
+Only they do, so that all other seeds still produce the runs that they produced before.
+"""
+
+_FAULTS_PER_SECOND_MAX = 5.0
+"""At a higher rate the cluster would never recover enough for a fault to matter."""
+_OTHER_FAULTS_PER_SECOND_MAX = 1.5
+"""The limit for faults other than those that a run focuses on."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """One seed's run."""
+    """The parameters of one run."""
 
     seed: int
     nodes: int
     adversarial: bool
     rocksdb: bool
-    """The state lies in the real store, not in dictionaries."""
+    """Whether the state is in RocksDB rather than in memory."""
     timing: Timing
     bounds: Bounds
     segment_bytes: int
     delay_s: tuple[float, float]
     sync_s: float
-    """How long a disk takes for a sync."""
-    snapshot_piece_bytes: int
-    """Bytes of a snapshot that travel at once."""
-    snapshot_piece_s: float
-    """How long a piece takes at most, with the disks at both ends."""
+    """The duration of a sync."""
+    snapshot_chunk_bytes: int
+    """The size of a snapshot chunk."""
+    snapshot_chunk_s: float
+    """The maximum time to read, send and write one chunk."""
     window: int
-    """Messages a connection takes before it is full."""
+    """How many messages may be in flight on a connection."""
     lost: float
-    doubled: float
+    duplicated: float
     late: float
-    """Shares of the messages in the adversarial mood; a late one comes after `late_s` at most."""
+    """Probabilities per message in adversarial mode. `late_s` is the maximum delay."""
     late_s: float
     faulty_s: float
     """Virtual seconds with faults, before the cluster is healed."""
     rates: dict[str, float]
-    """How often each kind of fault comes, per virtual second."""
+    """The rate of each kind of fault, per virtual second."""
     fault_s: float
-    """The longest that a fault of the network, a full disk or a pause lasts."""
+    """The maximum duration of a network fault, full disk or pause."""
     client_rate: float
     """Bursts of plain requests per virtual second."""
     burst: int
     payload_bytes: int
-    read_share: float
+    read_fraction: float
     users: int
-    """Users of the SDK."""
+    """The number of SDK users."""
     user_rate: float
-    """What a user does per virtual second, while it is not waiting."""
+    """Requests per user and virtual second, not counting the time spent waiting."""
     transaction_operations_max: int
 
     @property
-    def attends(self) -> bool:
-        """Whether time passes while a disk works, and nodes serve reads meanwhile."""
+    def offloads_writes(self) -> bool:
+        """Whether long disk writes are offloaded, so that nodes serve reads meanwhile."""
         return self.seed % 2 == 1
 
     @property
     def long_bytes(self) -> int:
-        """To write so much takes long."""
+        """Writes of at least this size count as long."""
         return (1, 300, 3_000)[self.seed % 3]
 
     @property
     def tallies(self) -> bool:
-        """Whether users append, add and create, too."""
+        """Whether users also append, increment and create."""
         return self.seed >= UPGRADES_FROM
 
     @property
     def upgrades(self) -> bool:
-        """Whether nodes start with programs that know different feature levels."""
+        """Whether nodes run releases that support different feature levels."""
         return UPGRADES_FROM <= self.seed < HOLDERS_FROM
 
     @property
     def holders(self) -> bool:
-        """Whether programs hold leases, and are paused past their end."""
+        """Whether clients hold leases, and pause beyond their expiry."""
         return self.seed >= HOLDERS_FROM
 
     @property
     def bookings(self) -> bool:
-        """Whether programs book what they see to be free."""
+        """Whether clients book slots that look free."""
         return self.seed >= BOOKINGS_FROM
 
     @property
-    def forgetters(self) -> bool:
-        """Whether programs erase values and remove agents."""
-        return self.seed >= FORGETTERS_FROM
+    def erasers(self) -> bool:
+        """Whether clients erase values and remove agents."""
+        return self.seed >= ERASERS_FROM
 
     @property
-    def trimmers(self) -> bool:
-        """Whether rules trim what these programs write."""
-        return self.seed >= TRIMMERS_FROM
+    def retention(self) -> bool:
+        """Whether retention rules trim the erasing clients' data."""
+        return self.seed >= RETENTION_FROM
 
 
 def draw(seed: int) -> Options:
-    """The options of a seed; the same for the same seed, for ever."""
+    """Return the options of a seed. They must never change: seeds.toml depends on them."""
     options = _draw(Random(f"options {seed}"), seed)
-    held_bytes = HELD_SHARE * options.bounds.journal_bytes_retained_max
+    held_bytes = HELD_LOG_FACTOR * options.bounds.journal_bytes_retained_max
     bounds = replace(options.bounds, journal_bytes_held_max=held_bytes)
-    if seed % 10 in _DISKS_RETURN:
-        options = _returning(options)
-    if options.trimmers:
-        # Nothing goes that is younger than an hour.
+    if seed % 10 in _REATTACH_DIGITS:
+        options = _with_reattached_disks(options)
+    if options.retention:
+        # Retention keeps everything younger than an hour.
         options = replace(options, rates={**options.rates, "clock jump": 1.0})
     return replace(options, bounds=bounds)
 
@@ -193,15 +195,23 @@ def _draw(random: Random, seed: int) -> Options:
     if random.random() < 0.2:
         return _long(random, seed)
     adversarial = random.random() < 0.75
-    timing = random.choice((QUICK, QUICK, HASTY)) if adversarial or random.random() < 0.3 else CALM
+    timing = (
+        random.choice((QUICK, QUICK, FASTEST))
+        if adversarial or random.random() < 0.3
+        else PRODUCTION
+    )
     options = _short(random, seed, adversarial, timing)
     if not adversarial:
         return options
-    return _wild(options, random) if random.random() < 0.7 else _cutting(options, random)
+    return (
+        _with_leader_churn(options, random)
+        if random.random() < 0.7
+        else _with_tiny_log(options, random)
+    )
 
 
 def _short(random: Random, seed: int, adversarial: bool, timing: Timing) -> Options:
-    often = 1.0 if timing is CALM else random.choice((1.0, 3.0))
+    frequency = 1.0 if timing is PRODUCTION else random.choice((1.0, 3.0))
     payload_bytes = random.choice((12, 12, 60, 250, 2_000))
     operations_max = random.choice((1, 3))
     client_rate, burst = random.choice(((5.0, 1), (5.0, 4), (15.0, 1), (15.0, 4), (4.0, 20)))
@@ -215,44 +225,44 @@ def _short(random: Random, seed: int, adversarial: bool, timing: Timing) -> Opti
         segment_bytes=random.choice((600, 3_000, 24_000)),
         delay_s=random.choice(((0.0005, 0.005), (0.001, 0.06), (0.005, 0.06))),
         sync_s=random.choice((0.0, 0.0005, 0.004)),
-        snapshot_piece_bytes=random.choice((4_000, 30_000)),
-        snapshot_piece_s=random.choice((0.002, 0.02, 0.2)),
+        snapshot_chunk_bytes=random.choice((4_000, 30_000)),
+        snapshot_chunk_s=random.choice((0.002, 0.02, 0.2)),
         window=random.choice((3, 30, 300)),
         lost=random.choice((0.01, 0.05, 0.15)),
-        doubled=random.choice((0.02, 0.1, 0.4)),
+        duplicated=random.choice((0.02, 0.1, 0.4)),
         late=random.choice((0.02, 0.05, 0.15)),
         late_s=random.choice((0.5, 2.0, 8.0)),
-        faulty_s=40.0 if timing is CALM else 20.0,
-        rates=_rates(random, random.choice((0.1, 0.2, 0.35)), often),
+        faulty_s=40.0 if timing is PRODUCTION else 20.0,
+        rates=_rates(random, random.choice((0.1, 0.2, 0.35)), frequency),
         fault_s=random.choice((1.0, 4.0)),
         client_rate=client_rate,
         burst=burst,
         payload_bytes=payload_bytes,
-        read_share=random.choice((0.1, 0.4)),
+        read_fraction=random.choice((0.1, 0.4)),
         users=random.choice((1, 2, 4)),
         user_rate=random.choice((1.0, 4.0)),
         transaction_operations_max=operations_max,
     )
 
 
-def _rates(random: Random, share: float, often: float) -> dict[str, float]:
+def _rates(random: Random, probability: float, frequency: float) -> dict[str, float]:
     rates = {
-        fault: often * random.choice((0.05, 0.15, 0.5))
+        fault: frequency * random.choice((0.05, 0.15, 0.5))
         for fault in FAULTS[:-1]
-        if random.random() < share
+        if random.random() < probability
     }
-    return _eased(rates, _FAULTS_A_SECOND_MAX)
+    return _capped(rates, _FAULTS_PER_SECOND_MAX)
 
 
-def _eased(rates: dict[str, float], most: float) -> dict[str, float]:
-    """The same mix, at most so many a second."""
+def _capped(rates: dict[str, float], limit: float) -> dict[str, float]:
+    """Scale the rates down so that their sum is at most `limit`."""
     rate = sum(rates.values())
-    return {fault: often * min(most / rate, 1.0) for fault, often in rates.items()}
+    return {fault: frequency * min(limit / rate, 1.0) for fault, frequency in rates.items()}
 
 
 def _long(random: Random, seed: int) -> Options:
-    """Minutes of life as it should be, but for some faults: the product's own timing, on TCP."""
-    options = _short(random, seed, False, CALM)
+    """Draw minutes of normal operation with few faults: production timing, TCP mode."""
+    options = _short(random, seed, False, PRODUCTION)
     client_rate, burst = random.choice(((2.0, 1), (4.0, 2), (1.0, 10)))
     return replace(
         options,
@@ -274,8 +284,8 @@ def _long(random: Random, seed: int) -> Options:
     )
 
 
-def _cutting(options: Options, random: Random) -> Options:
-    """Logs of a few entries: whoever falls behind needs a snapshot, and gets many offers."""
+def _with_tiny_log(options: Options, random: Random) -> Options:
+    """Keep the log tiny, so that every lagging follower needs a snapshot."""
     bounds = replace(
         options.bounds,
         group_commands_max=1,
@@ -287,23 +297,23 @@ def _cutting(options: Options, random: Random) -> Options:
         options,
         nodes=random.choice((3, 5)),
         rocksdb=False,
-        timing=HASTY,
-        rates={**_eased(options.rates, _OTHERS_A_SECOND_MAX), **rates},
+        timing=FASTEST,
+        rates={**_capped(options.rates, _OTHER_FAULTS_PER_SECOND_MAX), **rates},
         bounds=bounds,
         segment_bytes=600,
         payload_bytes=12,
         fault_s=1.5,
         client_rate=15.0,
         burst=random.choice((4, 12)),
-        read_share=0.2,
+        read_fraction=0.2,
     )
 
 
-def _wild(options: Options, random: Random) -> Options:
-    """What the rarest interleavings need all at once.
+def _with_leader_churn(options: Options, random: Random) -> Options:
+    """Combine everything that the rarest interleavings need.
 
-    Leaders that come, go and come back within the life of a message, tails that nobody else has,
-    and messages of a few entries; with three nodes, processes that end and start all the time.
+    Leaders are deposed and re-elected while a message is in flight, logs have uncommitted tails,
+    and messages carry few entries. With three nodes, processes also restart constantly.
     """
     nodes = random.choice((3, 5, 5))
     rates = {
@@ -322,49 +332,51 @@ def _wild(options: Options, random: Random) -> Options:
     return replace(
         options,
         nodes=nodes,
-        timing=HASTY,
-        rates={**_eased(options.rates, _OTHERS_A_SECOND_MAX), **rates},
+        timing=FASTEST,
+        rates={**_capped(options.rates, _OTHER_FAULTS_PER_SECOND_MAX), **rates},
         bounds=bounds,
         payload_bytes=12,
         transaction_operations_max=1,
-        doubled=random.choice((0.1, 0.4)),
+        duplicated=random.choice((0.1, 0.4)),
         late=0.15,
         late_s=random.choice((2.0, 6.0)),
         fault_s=1.5,
         client_rate=15.0,
         burst=random.choice((2, 8)),
-        read_share=0.4,
+        read_fraction=0.4,
         users=1,
     )
 
 
-def _returning(options: Options) -> Options:
-    """Members lose their disks, get others under their old names and addresses, and lose those."""
+def _with_reattached_disks(options: Options) -> Options:
+    """Make members lose disks, be replaced under the same name and address, and get them back."""
     rates = {
         "leader cut off with a follower": 0.5,
         "wipe a disk": 0.5,
         "add a member": 2.0,
-        "put a removed disk back": 1.0,
+        "reattach a removed disk": 1.0,
     }
     return replace(
         options,
         nodes=max(options.nodes, 3),
         fault_s=1.5,
-        rates={**_eased(options.rates, _OTHERS_A_SECOND_MAX / 3), **rates},
+        rates={**_capped(options.rates, _OTHER_FAULTS_PER_SECOND_MAX / 3), **rates},
     )
 
 
-_ENDINGS_BYTES_MAX = 1024
-"""What a command takes, at most, that ends all values and leases of a run."""
+_EXPIRATION_BYTES_MAX = 1024
+"""The maximum size of a command that expires all values and leases of a run."""
 
 
 def _bounds(random: Random, payload_bytes: int, operations_max: int) -> Bounds:
-    # The library's own pieces of one entry must never be needed, as in the product.
+    # As in production, the library must never need to split an entry.
     transaction_bytes = (payload_bytes + OPERATION_BYTES) * operations_max
     return Bounds(
         group_commands_max=random.choice((1, 3, 64)),
-        # A message holds at most a few entries, or many.
-        group_bytes_max=max(transaction_bytes * random.choice((1, 1, 3, 20)), _ENDINGS_BYTES_MAX),
+        # Messages carry either few entries or many.
+        group_bytes_max=max(
+            transaction_bytes * random.choice((1, 1, 3, 20)), _EXPIRATION_BYTES_MAX
+        ),
         entries_in_flight_max=random.choice((2, 16, 256)),
         queue_commands_max=random.choice((8, 64, 8192)),
         apply_entries_max=random.choice((1, 3, 64)),

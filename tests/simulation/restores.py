@@ -1,4 +1,4 @@
-"""Restores what a leader holds up to an earlier commit, and compares it with the leader's past."""
+"""Checks point-in-time recovery: restores the leader's state to an earlier commit and compares."""
 
 from __future__ import annotations
 
@@ -10,34 +10,33 @@ from typing import TYPE_CHECKING
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
+from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Violation
+from tests.simulation.node import SimulatedNode
 from tests.simulation.stores import RocksStore
 
 if TYPE_CHECKING:
-    from statehouse_server.storage.views import StateView
-
-    from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
 
-def judge(world: World, leader: SimulatedNode) -> None:
-    """Raises Violation if a restored state is not what it was; nothing for a state in memory."""
+def check(world: World, leader: SimulatedNode) -> None:
+    """Raise Violation if a restored state differs from history. Applies to RocksDB only."""
     store = leader.machine.store
     if not isinstance(store, RocksStore) or not store.head.commit_ts:
         return
     head = store.head
-    # Nothing brings back what was erased.
+    # Erased data cannot be restored.
     at = Random(f"restore {world.options.seed}").randint(max(1, head.erased[0]), head.commit_ts)
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder, "copy")
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, "copy")
         StateStore.copy(store, copy)
         try:
             rewind(copy, at)
         except StoreOpenError:
-            world.count("restore: refused, as values are gone")
+            world.count("restore: rejected, values were removed")
             return
-        restored = StateStore(Path(folder, "state"), now_us=lambda: 0)
+        restored = StateStore(Path(directory, "state"), now_us=lambda: 0)
         try:
             restored.install(copy)
             with restored.view() as now, store.view() as view:
@@ -49,7 +48,7 @@ def judge(world: World, leader: SimulatedNode) -> None:
 
 def _compare(restored: StateView, view: StateView, at: int) -> None:
     if restored.chain_hash_at(at) != view.chain_hash_at(at):
-        raise Violation(f"restored to commit {at}, the history has another hash")
+        raise Violation(f"restored to commit {at}, the chain hash differs")
     for namespace in restored.namespaces():
         for agent in restored.agents(namespace):
             names = namespace, agent.agent_id
@@ -58,4 +57,4 @@ def _compare(restored: StateView, view: StateView, at: int) -> None:
                 for records in (restored.scan(*names), view.scan(*names, "", at))
             )
             if now != then:
-                raise Violation(f"restored to commit {at}, {names} holds {now}, and not {then}")
+                raise Violation(f"restored to commit {at}, {names} has {now} instead of {then}")

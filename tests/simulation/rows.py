@@ -1,27 +1,22 @@
-"""Tables of rows in memory that know how to take back what was written last.
+"""In-memory tables that can roll back their most recent writes.
 
-It answers `table_rows.Rows` and the engine. A batch is written as one; the
-batches since the last `sync` can be taken back, newest first, as a power loss does to a write-ahead
-log. It must not know what the rows mean.
+They implement `table_rows.Rows`. Batches are atomic, and those written since the last `sync` can be
+rolled back newest first, as a power loss does to a write-ahead log. The rows are opaque.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 from statehouse_server.core.keys import Table
+from statehouse_server.core.view import Delete, Put
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+Row = tuple[bytes, bytes]
+Undo = list[tuple["_Table", bytes, bytes | None]]
 
-    from statehouse_server.core.view import Delete, Put
-
-    Row = tuple[bytes, bytes]
-    Undo = list[tuple["_Table", bytes, bytes | None]]
-
-_FEW = 64
-"""So many new keys are put into the order one by one; more are sorted in together."""
+_INSORT_MAX = 64
+"""Up to this many new keys are inserted one by one. More are appended and sorted."""
 
 
 class MemoryRows:
@@ -30,11 +25,11 @@ class MemoryRows:
     def __init__(self) -> None:
         self._tables = [_Table() for _ in Table]
         self._undo: list[Undo] = []
-        """What each batch that is not synced replaced."""
+        """The previous values that each unsynced batch replaced."""
 
     @property
     def unsynced(self) -> int:
-        """Batches that can be taken back."""
+        """The number of batches that can be rolled back."""
         return len(self._undo)
 
     def write(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
@@ -52,8 +47,8 @@ class MemoryRows:
     def sync(self) -> None:
         self._undo.clear()
 
-    def take_back(self, batches: int) -> None:
-        """Undoes the last so many batches."""
+    def roll_back(self, batches: int) -> None:
+        """Undo the most recent `batches` batches."""
         for _ in range(batches):
             for table, key, before in reversed(self._undo.pop()):
                 if before is None:
@@ -62,20 +57,20 @@ class MemoryRows:
                     table.put(key, before)
 
     def copy(self) -> list[dict[bytes, bytes]]:
-        """All rows, table by table."""
+        """Return all rows, table by table."""
         return [dict(table.rows) for table in self._tables]
 
     def replace(self, tables: Iterable[dict[bytes, bytes]]) -> None:
-        """Holds these rows from now on, and they are synced."""
+        """Replace all rows, durably."""
         self._tables = [_Table(dict(rows)) for rows in tables]
         self._undo.clear()
 
     def differs_in(self, other: MemoryRows) -> list[str]:
-        """The names of the tables that are not the same."""
+        """Return the names of the tables that differ."""
         pairs = zip(Table, self._tables, other._tables, strict=True)
         return [table.name for table, mine, theirs in pairs if mine.rows != theirs.rows]
 
-    # `Rows`
+    # -- The `Rows` interface
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self._tables[table].rows.get(key)
@@ -94,8 +89,8 @@ class MemoryRows:
     def forward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         rows = self._tables[table]
         keys = rows.order()
-        for place in range(bisect_left(keys, start), len(keys)):
-            key = keys[place]
+        for index in range(bisect_left(keys, start), len(keys)):
+            key = keys[index]
             if not key.startswith(prefix):
                 return
             if key in rows.rows:
@@ -107,8 +102,8 @@ class MemoryRows:
     def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         rows = self._tables[table]
         keys = rows.order()
-        for place in range(bisect_right(keys, start) - 1, -1, -1):
-            key = keys[place]
+        for index in range(bisect_right(keys, start) - 1, -1, -1):
+            key = keys[index]
             if not key.startswith(prefix):
                 return
             if key in rows.rows:
@@ -116,30 +111,30 @@ class MemoryRows:
 
 
 class _Table:
-    """One table. Its keys are put in order when somebody asks for the order, not before."""
+    """One table. Its keys are sorted lazily."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         self.rows = {} if rows is None else rows
         self._sorted: list[bytes] = []
-        """Keys that were deleted stay, until one of them comes back or the table is made anew."""
+        """Also contains deleted keys, which readers skip."""
         self._new = list(self.rows)
-        self._gone: set[bytes] = set()
+        self._deleted: set[bytes] = set()
 
     def put(self, key: bytes, value: bytes) -> None:
         if key not in self.rows:
-            if key in self._gone:
-                self._gone.discard(key)
+            if key in self._deleted:
+                self._deleted.discard(key)
             else:
                 self._new.append(key)
         self.rows[key] = value
 
     def delete(self, key: bytes) -> None:
         if self.rows.pop(key, None) is not None:
-            self._gone.add(key)
+            self._deleted.add(key)
 
     def order(self) -> list[bytes]:
         new, self._new = self._new, []
-        if len(new) > _FEW:
+        if len(new) > _INSORT_MAX:
             self._sorted.extend(new)
             self._sorted.sort()
         else:

@@ -1,18 +1,17 @@
-"""The SDK's transport in a simulation: each call becomes a step that whoever drives it answers."""
+"""A simulated transport for the SDK: each call suspends until the simulation responds."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from tests.simulation.node import SimulatedNode
 
 
 class _Step:
-    """What a user's call waits for; whoever drives the call is handed it, and sends the answer."""
+    """An awaitable that yields itself to the coroutine's driver, which sends back the result."""
 
     def __await__(self) -> Iterator[Any]:
         return (yield self)
@@ -52,12 +51,12 @@ class SimulatedWire:
 
 
 class Stream:
-    """What a node has sent of a stream, all of it from one view, and which node that is."""
+    """The messages of a streaming response, all from one view, and the node that sent them."""
 
     def __init__(self, messages: list[Any], source: tuple[SimulatedNode, str]) -> None:
         self._messages = messages
         self.source = source
 
     def take(self) -> Any:
-        """The next message; None at the end."""
+        """Return the next message, or None at the end."""
         return self._messages.pop(0) if self._messages else None

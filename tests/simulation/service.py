@@ -1,63 +1,58 @@
-"""What a simulated node answers to users of the SDK: as node.py and the services, without threads.
+"""The gRPC services of a simulated node, without threads.
 
-The conversions are the product's, from the wire's messages and back; what stands between them here
-is the order of things in `Node`: refuse, ask consensus, answer or refuse.
+Messages are converted by the production code. This module reproduces only the order of steps in
+`Node`: check the request, submit it to consensus, and respond.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.status_codes import refusal_from_details
-from statehouse_cluster.interfaces import NotLeaderError, Role
+from statehouse_cluster.interfaces import NotLeaderError, Outcome, Role
+from statehouse_cluster.raft.node import RaftNode
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.model import Committed
+from statehouse_server.core.errors import LeaderHint, Reason, RequestError
+from statehouse_server.core.model import Committed, Submission
 from statehouse_server.node import translation
 from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.wire import commits, state
 from statehouse_server.rpc.wire.status_codes import details_message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse._transport.failure import FailedAttempt
-    from statehouse_cluster.interfaces import Outcome
-    from statehouse_cluster.raft.node import RaftNode
-    from statehouse_server.core.errors import LeaderHint
-    from statehouse_server.core.model import Submission
-
     from tests.simulation.node import SimulatedNode
 
-    Reply = Callable[[Any], None]
-    """Gets a response, a list of them for a stream, or FailedAttempt."""
+Reply = Callable[[Any], None]
+"""Receives a response, a list of responses for a stream, or a FailedAttempt."""
 
-_ROWS_A_MESSAGE = 2
-"""Few, so that a stream is more than one message."""
+_ROWS_PER_MESSAGE = 2
+"""Small, so that a stream has several messages."""
 
 
 def serve(
     node: SimulatedNode, engine: RaftNode, name: str, request: Any, address: str, reply: Reply
 ) -> None:
-    """Answers one call now, or when consensus has; a commit's request is its `Submission`."""
+    """Respond to one call, now or after consensus. A commit's request is its `Submission`."""
     try:
         if name == "Status":
             reply(_status(node, engine))
         elif name == "Commit":
-            _require_leading(engine)
-            _require_room(node)
+            _require_leader(engine)
+            _require_disk_space(node)
             ticket = _CommitTicket(address, reply, request)
             engine.propose_all([(codec.encode_submission(request), ticket)])
         elif point_reads.is_stale(request.consistency):
             _require_serving(engine)
             reply(_read(node, name, request))
         else:
-            _require_leading(engine)
+            _require_leader(engine)
             engine.read([_ReadTicket(address, reply, name, request)])
     except RequestError as failure:
-        reply(_refused(failure, address))
+        reply(_failed_attempt(failure, address))
 
 
 class _Ticket:
@@ -67,15 +62,15 @@ class _Ticket:
         self._address = address
         self._reply = reply
 
-    def ended(self, node: SimulatedNode, outcome: Outcome) -> None:
+    def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
         try:
             if outcome.error is not None:
-                raise _refusal(node, outcome.error)
-            self._reply(self.answer(node, outcome))
+                raise _request_error(node, outcome.error)
+            self._reply(self.response(node, outcome))
         except RequestError as failure:
-            self._reply(_refused(failure, self._address))
+            self._reply(_failed_attempt(failure, self._address))
 
-    def answer(self, node: SimulatedNode, outcome: Outcome) -> Any:
+    def response(self, node: SimulatedNode, outcome: Outcome) -> Any:
         raise NotImplementedError
 
 
@@ -84,12 +79,12 @@ class _CommitTicket(_Ticket):
         super().__init__(address, reply)
         self._submission = submission
 
-    def answer(self, node: SimulatedNode, outcome: Outcome) -> Any:
-        answer: Any = outcome.result
-        node.decided(self._submission, answer)
-        if isinstance(answer, Committed):
-            return commits.committed_to_wire(answer)
-        raise RequestError(Reason(answer.reason), answer.message, conflicts=answer.conflicts)
+    def response(self, node: SimulatedNode, outcome: Outcome) -> Any:
+        response: Any = outcome.result
+        node.decided(self._submission, response)
+        if isinstance(response, Committed):
+            return commits.committed_to_wire(response)
+        raise RequestError(Reason(response.reason), response.message, conflicts=response.conflicts)
 
 
 class _ReadTicket(_Ticket):
@@ -98,7 +93,7 @@ class _ReadTicket(_Ticket):
         self._name = name
         self._request = request
 
-    def answer(self, node: SimulatedNode, outcome: Outcome) -> Any:
+    def response(self, node: SimulatedNode, outcome: Outcome) -> Any:
         return _read(node, self._name, self._request)
 
 
@@ -115,13 +110,13 @@ def _read(node: SimulatedNode, name: str, request: Any) -> Any:
 
 
 def _scan(node: SimulatedNode, request: state_pb2.ScanRequest) -> list[state_pb2.ScanResponse]:
-    """A stream of messages, all from one view."""
+    """Return the messages of a scan, all from one view."""
     with node.machine.view() as view:
         rows = view.scan(request.namespace, request.agent_id, request.prefix)
         records = [state.record_to_wire(record.key, record) for record in rows]
         served_at = view.commit_ts
-    starts = range(0, len(records), _ROWS_A_MESSAGE)
-    parts = [records[start : start + _ROWS_A_MESSAGE] for start in starts]
+    starts = range(0, len(records), _ROWS_PER_MESSAGE)
+    parts = [records[start : start + _ROWS_PER_MESSAGE] for start in starts]
     return [state_pb2.ScanResponse(records=part, served_at=served_at) for part in parts or [[]]]
 
 
@@ -136,9 +131,9 @@ def _status(node: SimulatedNode, engine: RaftNode) -> cluster.StatusResponse:
     )
 
 
-def _require_room(node: SimulatedNode) -> None:
-    if not node.has_room:
-        node.met("write refused for want of room")
+def _require_disk_space(node: SimulatedNode) -> None:
+    if not node.has_disk_space:
+        node.mark("write rejected for low disk space")
         raise RequestError(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 
@@ -150,13 +145,13 @@ def _require_serving(engine: RaftNode) -> None:
         raise RequestError(Reason.NOT_READY, f"{engine.name} waits to be added to a cluster")
 
 
-def _require_leading(engine: RaftNode) -> None:
+def _require_leader(engine: RaftNode) -> None:
     _require_serving(engine)
     if not engine.is_ready():
-        raise _not_leading(engine)
+        raise _not_leader_error(engine)
 
 
-def _not_leading(engine: RaftNode) -> RequestError:
+def _not_leader_error(engine: RaftNode) -> RequestError:
     hint = _hint(engine)
     if hint is None or hint.name == engine.name:
         return RequestError(Reason.NO_LEADER, f"{engine.name} knows no leader")
@@ -169,14 +164,14 @@ def _hint(engine: RaftNode) -> LeaderHint | None:
     return translation.hint_of(leader, engine.term())
 
 
-def _refusal(node: SimulatedNode, error: Exception) -> RequestError:
+def _request_error(node: SimulatedNode, error: Exception) -> RequestError:
     if isinstance(error, NotLeaderError) and node.engine is not None:
-        return _not_leading(node.engine)
+        return _not_leader_error(node.engine)
     failure = translation.failure_of(error)
     if failure is None:
         raise error
     return failure
 
 
-def _refused(failure: RequestError, address: str) -> FailedAttempt:
+def _failed_attempt(failure: RequestError, address: str) -> FailedAttempt:
     return refusal_from_details(details_message(failure), address)

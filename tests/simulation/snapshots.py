@@ -1,31 +1,30 @@
-"""Carries snapshots between simulated nodes: `snapshots.transfer.Connections` in virtual time.
+"""Snapshot connections between simulated nodes: `snapshots.transfer.Connections` in virtual time.
 
-The product decides which snapshot is made, offered, sent, stored and removed. Here its pieces take
-their time, and a connection or a machine may end between any two of them.
+The production code decides which snapshots are created, offered, sent, stored and deleted. Here
+each chunk takes time, and a connection or machine may fail between any two chunks.
 """
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
+from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.wire import FrameReader, WireError
+from statehouse_cluster.snapshots.download import Download
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from statehouse_cluster.network.handshake import Hello
-    from statehouse_cluster.snapshots.download import Download
-
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
-_PATIENCE_S = 10.0
-"""A connection that brings nothing for so long is given up."""
-_LOOK_S = 0.5
-_HEALED_PIECE_S = 0.02
+
+_TIMEOUT_S = 10.0
+"""A connection that is silent for this long times out."""
+_POLL_S = 0.5
+_HEALED_CHUNK_S = 0.02
 
 
 class SimulatedConnections:
@@ -34,13 +33,13 @@ class SimulatedConnections:
     def __init__(self, world: World, node: SimulatedNode) -> None:
         self._world = world
         self._node = node
-        self._life = node.life
+        self._incarnation = node.incarnation
 
     def fetch(
-        self, leader: str, download: Download, ended: Callable[[Exception | None], None]
+        self, leader: str, download: Download, on_done: Callable[[Exception | None], None]
     ) -> None:
         self._world.mark("snapshot connection opened")
-        connection = SnapshotConnection(self._world, self._node, leader, download, ended)
+        connection = SnapshotConnection(self._world, self._node, leader, download, on_done)
         connection.after(self._world.network.draw_delay_s(), connection.connect)
 
     def serve(
@@ -50,16 +49,16 @@ class SimulatedConnections:
 
     def run(self, job: Callable[[], None]) -> None:
         def work() -> None:
-            # As the real ones, which log it. What was not removed is, at the next start.
+            # Production logs such errors. Leftover files are deleted at the next startup.
             with contextlib.suppress(OSError):
                 job()
 
         at = self._world.now + self._world.random.uniform(0.0, 0.5)
-        self._world.at(at, partial(self._node.run_beside, self._life, work))
+        self._world.at(at, partial(self._node.run_in_background, self._incarnation, work))
 
 
 class SnapshotConnection:
-    """One connection, from the follower that opens it to whoever is the leader for it."""
+    """One connection, from a follower to the node that it considers the leader."""
 
     def __init__(
         self,
@@ -67,63 +66,63 @@ class SnapshotConnection:
         follower: SimulatedNode,
         leader: str,
         download: Download,
-        ended: Callable[[Exception | None], None],
+        on_done: Callable[[Exception | None], None],
     ) -> None:
         self._world = world
         self._follower = follower
-        self._life = follower.life
+        self._incarnation = follower.incarnation
         self._leader_name = leader
         self._download = download
-        self._ended = ended
+        self._on_done = on_done
         self._leader: SimulatedNode = follower
-        self._leader_life = 0
-        self._frames: Generator[bytes] = (piece for piece in ())
+        self._leader_incarnation = 0
+        self._frames: Generator[bytes] = (chunk for chunk in ())
         self._silent_s = 0.0
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Does something later, as a thread of the follower, unless its process has ended."""
-        run = partial(self._follower.run_beside, self._life, action)
+        """Schedule an action on a background thread of the follower, unless it stops first."""
+        run = partial(self._follower.run_in_background, self._incarnation, action)
         self._world.at(self._world.now + delay_s, run)
 
     def connect(self) -> None:
-        """As `startup._open_snapshot`."""
+        """Connect to the leader, as startup.py does."""
         admission = self._follower.parts.admission
         try:
             leader = self._world.at_address(admission.address_of(self._leader_name))
         except KeyError:
             leader = None
         if leader is None or not leader.is_up or self._is_cut(leader):
-            self._end(ConnectionError("nobody answers"))
+            self._end(ConnectionError("no response"))
             return
-        self._leader, self._leader_life = leader, leader.life
+        self._leader, self._leader_incarnation = leader, leader.incarnation
         hello = msgspec.structs.replace(
             admission.me,
             purpose="snapshot",
             target_name=self._leader_name,
             snapshot_id=self._download.offer.snapshot_id,
         )
-        leader.notice(partial(self._greet, hello))
+        leader.enqueue(partial(self._on_hello, hello))
 
-    def _greet(self, hello: Hello) -> None:
-        """In a round of the leader."""
+    def _on_hello(self, hello: Hello) -> None:
+        """Handle the hello during a tick of the leader."""
         admission = self._leader.parts.admission
         if admission.admit(hello).ok:
             admission.on_snapshot_request(self, hello)
         else:
-            self.after(0.0, partial(self._end, ConnectionError("refused")))
+            self.after(0.0, partial(self._end, ConnectionError("rejected")))
 
     def accepted(self, respond: Callable[[bytes], Generator[bytes]]) -> None:
-        self.after(self._piece_s(), partial(self._request, respond))
+        self.after(self._chunk_s(), partial(self._request, respond))
 
     def _request(self, respond: Callable[[bytes], Generator[bytes]]) -> None:
         (payload,) = FrameReader().feed(self._download.open())
         self._frames = respond(payload)
-        self._carry()
+        self._send_chunk()
 
-    def _carry(self) -> None:
-        """The next piece leaves the leader, unless something is in the way."""
-        if not self._leader.is_up or self._leader.life != self._leader_life:
-            self._end(ConnectionError("the leader's process has ended"))
+    def _send_chunk(self) -> None:
+        """Send the next chunk, unless the leader is down or unreachable."""
+        if not self._leader.is_up or self._leader.incarnation != self._leader_incarnation:
+            self._end(ConnectionError("the leader has stopped"))
         elif self._is_cut(self._leader):
             self._wait()
         else:
@@ -133,21 +132,21 @@ class SnapshotConnection:
             except (OSError, WireError) as error:
                 self._end(ConnectionError(str(error)))
                 return
-            self.after(self._piece_s(), partial(self._arrive, frame))
+            self.after(self._chunk_s(), partial(self._arrive, frame))
 
     def _wait(self) -> None:
-        self._silent_s += _LOOK_S
-        if self._silent_s > _PATIENCE_S or self._world.random.random() < 0.2:
+        self._silent_s += _POLL_S
+        if self._silent_s > _TIMEOUT_S or self._world.random.random() < 0.2:
             self._world.mark("snapshot connection broken")
             self._end(TimeoutError("timed out"))
         else:
-            self.after(_LOOK_S, self._carry)
+            self.after(_POLL_S, self._send_chunk)
 
     def _arrive(self, frame: bytes) -> None:
         download = self._download
         if not frame:
-            gone = ConnectionError("the other side closed the connection")
-            self._end(None if download.is_done else gone)
+            error_if_incomplete = ConnectionError("the other side closed the connection")
+            self._end(None if download.is_done else error_if_incomplete)
             return
         try:
             download.receive(frame)
@@ -157,22 +156,22 @@ class SnapshotConnection:
         if download.is_done:
             self._end(None)
         else:
-            self._carry()
+            self._send_chunk()
 
     def _end(self, error: Exception | None) -> None:
         self._frames.close()
         self._download.close()
-        self._ended(error)
+        self._on_done(error)
         self._follower.wake(self._world.now)
 
     def _is_cut(self, leader: SimulatedNode) -> bool:
         return self._world.network.is_cut(leader.host, self._follower.host)
 
-    def _piece_s(self) -> float:
-        """How long a piece is read, sent and written."""
-        most_s = self._world.options.snapshot_piece_s
+    def _chunk_s(self) -> float:
+        """Return the time to read, send and write one chunk."""
+        max_s = self._world.options.snapshot_chunk_s
         if self._world.is_healed:
-            # Nobody can get level who fetches the state slower than writers fill the log that the
-            # leader holds for it (seed 20178).
-            most_s = min(most_s, _HEALED_PIECE_S)
-        return self._world.random.uniform(0.0, most_s)
+            # A follower can never catch up if the download is slower than writers fill the log that
+            # the leader keeps for it (seed 20178).
+            max_s = min(max_s, _HEALED_CHUNK_S)
+        return self._world.random.uniform(0.0, max_s)

@@ -1,51 +1,47 @@
-"""The two stores a simulated node may keep its state in: rows in memory, or the real RocksDB.
+"""The two stores that a simulated node can use: in-memory tables, or the real RocksDB.
 
-Both run the real engine and give the real views. A store outlives the process of its node: `kill`
-ends the process, after which the machine still holds what was written; `lose_power` keeps what was
-synced, and of what was written after that the beginning, as long as chance will have it.
+Both run the production apply engine and views. A store outlives its node's process. After `kill` it
+still has everything that was written. After `lose_power` it has everything that was synced, plus a
+random prefix of the later writes.
 """
 
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import Random
+from typing import Protocol
 
 import msgspec
 from statehouse_cluster.disk.files import read_file
-from statehouse_cluster.interfaces import LEVEL_MIN, Position
+from statehouse_cluster.interfaces import LEVEL_MIN, Entry, Position, StateMachine
 from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
 from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Answer
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
+from tests.simulation.files import SimulatedFiles
 from tests.simulation.rows import MemoryRows
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-    from random import Random
 
-    from statehouse_cluster.interfaces import Entry, StateMachine
-    from statehouse_server.core.model import Answer
+class Store(StateMachine, Protocol):
+    """A state machine with views, whose process can be killed."""
 
-    from tests.simulation.files import SimulatedFiles
+    @property
+    def head(self) -> Head: ...
 
-    class Store(StateMachine, Protocol):
-        """A state machine with views, and a process that can end."""
+    def view(self) -> StateView: ...
 
-        @property
-        def head(self) -> Head: ...
+    def start(self) -> None: ...
 
-        def view(self) -> StateView: ...
+    def kill(self) -> None: ...
 
-        def start(self) -> None: ...
-
-        def kill(self) -> None: ...
-
-        def lose_power(self, random: Random) -> None: ...
+    def lose_power(self, random: Random) -> None: ...
 
 
 _Step = tuple[Position, Head, bytes]
@@ -53,14 +49,14 @@ _Step = tuple[Position, Head, bytes]
 
 
 class MemoryStore:
-    """As StateStore, with dictionaries for a database."""
+    """Like StateStore, but backed by dictionaries."""
 
     def __init__(self, files: SimulatedFiles, now_us: Callable[[], int]) -> None:
         self.rows = MemoryRows()
         self._files = files
         self._now_us = now_us
         self._steps: list[_Step] = [(Position(0, 0), Head(), b"")]
-        """The last durable one, then one for each batch since."""
+        """The last durable step, followed by one for each later batch."""
 
     @property
     def head(self) -> Head:
@@ -81,7 +77,7 @@ class MemoryStore:
     def group(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
         time_us = max(self._now_us(), self.head.committed_at_us)
         seed = time_us.to_bytes(codec.SEED_BYTES, "big")
-        # Consensus may have a level that the engine does not know yet.
+        # The simulated feature level may be higher than any that the apply engine supports.
         level = min(level, feature_levels.FEATURE_LEVEL)
         erases, trims = self.head.erasures > 0, TRIM in commands
         group = codec.Group(time_us, tuple(commands), level, seed, erases, trims)
@@ -91,11 +87,11 @@ class MemoryStore:
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> list[Sequence[Answer]]:
         *earlier, last = batches((entry, codec.decode_group(entry.payload)) for entry in entries)
-        answers = []
+        results = []
         for batch in earlier:
             reached = batch[-1][0]
-            answers += self._apply(batch, Position(reached.index, reached.term), None)
-        return answers + self._apply(last, position, configuration)
+            results += self._apply(batch, Position(reached.index, reached.term), None)
+        return results + self._apply(last, position, configuration)
 
     def _apply(
         self,
@@ -104,13 +100,13 @@ class MemoryStore:
         configuration: bytes | None,
     ) -> list[Sequence[Answer]]:
         engine = Engine(_EngineView(self.rows, self.head))
-        answers = [engine.apply(group, entry.index) for entry, group in batch]
+        results = [engine.apply(group, entry.index) for entry, group in batch]
         puts, deletes, head, *_ = engine.effects()
         self.rows.write(puts, deletes)
         if configuration is None:
             configuration = self.configuration()
         self._steps.append((position, head, configuration))
-        return answers
+        return results
 
     def sync(self) -> None:
         self.rows.sync()
@@ -120,16 +116,16 @@ class MemoryStore:
         return True
 
     def checkpoint(self, directory: Path) -> None:
-        copy = _Copy(*self._steps[-1], self.rows.copy())
+        copy = _Checkpoint(*self._steps[-1], self.rows.copy())
         _pack(self._files, directory, msgspec.msgpack.encode(copy))
 
     def install(self, directory: Path) -> None:
-        copy = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Copy)
+        copy = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Checkpoint)
         self.rows.replace(copy.tables)
         self._steps = [(copy.position, copy.head, copy.configuration)]
 
     def take_over(self, other: MemoryStore) -> None:
-        """Holds the same state as another store, durably."""
+        """Replace the state with a durable copy of another store's."""
         self.rows.replace(other.rows.copy())
         self._steps = [other._steps[-1]]
 
@@ -140,11 +136,11 @@ class MemoryStore:
         """Nothing to close."""
 
     def lose_power(self, random: Random) -> None:
-        self.rows.take_back(random.randint(0, self.rows.unsynced))
+        self.rows.roll_back(random.randint(0, self.rows.unsynced))
         del self._steps[self.rows.unsynced + 1 :]
 
 
-class _Copy(msgspec.Struct, array_like=True):
+class _Checkpoint(msgspec.Struct, array_like=True):
     """The content of a checkpoint."""
 
     position: Position
@@ -179,10 +175,10 @@ class _EngineView:
 
 
 class RocksStore(StateStore):
-    """The product's own store; opened and closed with its node's process.
+    """The production store, opened and closed with its node's process.
 
-    A power loss cuts the write-ahead log somewhere behind what was synced of it, in the middle of a
-    record or not.
+    A power loss truncates the write-ahead log anywhere after the synced part, possibly in the
+    middle of a record.
     """
 
     def __init__(self, directory: Path, files: SimulatedFiles, now_us: Callable[[], int]) -> None:
@@ -200,11 +196,11 @@ class RocksStore(StateStore):
         self._wal_synced = self._wal()
 
     def prepare_checkpoint(self) -> bool:
-        # When a background flush ends is no matter of the seed.
+        # Do not wait for background flushes: their timing does not depend on the seed.
         return True
 
     def checkpoint(self, directory: Path) -> None:
-        """The copy is one file on the simulated disk: how many RocksDB makes is its own affair."""
+        """Pack the checkpoint into one simulated file, however many files RocksDB creates."""
         real = self._home.with_suffix(".copy")
         super().checkpoint(real)
         content = {path.name: path.read_bytes() for path in sorted(real.iterdir())}
@@ -233,9 +229,9 @@ class RocksStore(StateStore):
         path, size_bytes = self._wal()
         if path is not None:
             synced_path, synced_bytes = self._wal_synced
-            least = synced_bytes if path == synced_path else 0
+            min_bytes = synced_bytes if path == synced_path else 0
             with path.open("r+b") as file:
-                file.truncate(random.randint(min(least, size_bytes), size_bytes))
+                file.truncate(random.randint(min(min_bytes, size_bytes), size_bytes))
 
     def _wal(self) -> tuple[Path | None, int]:
         logs = sorted(self._directory.database.glob("*.log"))

@@ -1,32 +1,28 @@
-"""What a run over many seeds came to, in figures; and whether it did enough to prove anything."""
+"""Totals over many seeds, and a check that they exercised enough to be meaningful."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from tests.simulation.options import FAULTS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from tests.simulation.world import Report
+from tests.simulation.world import Report
 
 MUST_REACH = (
     "leader elected under clog",
     "leader elected in a partition",
-    "conflicting entries taken back",
+    "conflicting entries truncated",
     "acknowledgement of an earlier term dropped",
     "append of an earlier term rejected",
-    "prevote refused",
+    "prevote denied",
     "overtaken by a newer connection",
-    "window was full",
-    "journal cut",
-    "journal: truncated a torn write left by a crash",
-    "stopped by an error of its disk",
-    "start failed by its disk",
-    "crashed at an operation of its disk",
+    "send window full",
+    "log compacted",
+    "torn write truncated",
+    "stopped by a disk error",
+    "startup failed with a disk error",
+    "crashed at a disk operation",
     "snapshot installed",
     "snapshot connection broken",
     "interrupted install finished",
@@ -35,40 +31,40 @@ MUST_REACH = (
     "power lost after an install's steps",
     "learner became a member",
     "member replaced",
-    "disk copied back",
-    "old copy refused",
-    "copy started beside its member",
-    "name used again",
-    "host used again",
-    "removed node noted it",
+    "disk rolled back",
+    "rolled-back disk rejected",
+    "copy started alongside its member",
+    "name reused",
+    "host reused",
+    "node learned of its removal",
     "removed disk back at its successor's address",
-    "transfer ordered",
-    "read served while the disk wrote",
-    "retry answered from its receipt",
-    "commit sent again, to learn its outcome",
-    "user sent to the leader",
-    "user kept waiting in vain",
-    "user forgotten by the cluster",
-    "write refused for want of room",
+    "transfer requested",
+    "read served during a disk write",
+    "retry served from its receipt",
+    "commit retried after an unknown outcome",
+    "user redirected to the leader",
+    "user call timed out",
+    "user session expired",
+    "write rejected for low disk space",
     "state kept in RocksDB",
     *(f"fault: {fault}" for fault in FAULTS),
 )
-"""Rare things that many seeds must have met, or they prove less than they say."""
+"""Rare conditions that a large run must reach."""
 
-MANY_SEEDS = 100
-"""So many must have met all of them."""
+FULL_COVERAGE_SEEDS = 100
+"""A run of this many seeds must reach all of them."""
 
-OPERATIONS_A_SEED_MIN = 150
-FAULTS_A_SEED_MIN = 20
-FEW_SEEDS = 20
-"""So many must do this much on average; one alone may be a quiet one."""
+OPERATIONS_PER_SEED_MIN = 150
+FAULTS_PER_SEED_MIN = 20
+AVERAGE_SEEDS = 20
+"""The averages above apply from this many seeds. A single seed may be quiet."""
 
-_READS = ("read", "user's get", "user's stale get", "user's scan")
-_ANSWERED = (
+_READS = ("read", "user get", "user stale get", "user scan")
+_COMPLETED = (
     "write: done",
     *(f"{read}: done" for read in _READS),
-    "user's commit: done",
-    "user's commit: conflict",
+    "user commit: done",
+    "user commit: conflict",
     "transfer: done",
     "add a member: done",
     "rem a member: done",
@@ -77,27 +73,27 @@ _ANSWERED = (
 
 @dataclass
 class Summary:
-    """The sums over all seeds."""
+    """The totals over all seeds."""
 
     seeds: int = 0
     virtual_s: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
-    """Requests by their ends, faults, and how often each rare thing happened."""
+    """Requests by outcome, faults by kind, and rare conditions reached."""
     violations: int = 0
 
     @property
     def operations(self) -> int:
-        """Requests that were done, or ended in a conflict."""
-        return sum(self.counts[what] for what in _ANSWERED)
+        """The number of requests that succeeded or conflicted."""
+        return sum(self.counts[name] for name in _COMPLETED)
 
     @property
     def faults(self) -> int:
-        return sum(count for what, count in self.counts.items() if what.startswith("fault: "))
+        return sum(count for name, count in self.counts.items() if name.startswith("fault: "))
 
     def line(self, real_s: float) -> str:
-        """All figures on one line."""
+        """Return the totals on one line."""
         counts = self.counts
-        writes = counts["write: done"] + counts["user's commit: done"]
+        writes = counts["write: done"] + counts["user commit: done"]
         reads = sum(counts[f"{read}: done"] for read in _READS)
         return (
             f"{self.seeds} seeds, {self.virtual_s / 3600:.2f} virtual hours "
@@ -107,26 +103,26 @@ class Summary:
         )
 
     def reached(self) -> str:
-        """How often each rare thing happened, on one line."""
-        return ", ".join(f"{what} {self.counts[what]}" for what in MUST_REACH)
+        """Return the count of each rare condition, on one line."""
+        return ", ".join(f"{name} {self.counts[name]}" for name in MUST_REACH)
 
-    def too_little(self) -> list[str]:
-        """What the run did not do, in words; nothing if it proves what it should."""
+    def coverage_gaps(self) -> list[str]:
+        """Return the coverage requirements that the run missed."""
         missing = []
-        if self.seeds >= FEW_SEEDS:
-            for what, done, least in (
-                ("operations", self.operations, OPERATIONS_A_SEED_MIN),
-                ("faults", self.faults, FAULTS_A_SEED_MIN),
+        if self.seeds >= AVERAGE_SEEDS:
+            for name, count, minimum in (
+                ("operations", self.operations, OPERATIONS_PER_SEED_MIN),
+                ("faults", self.faults, FAULTS_PER_SEED_MIN),
             ):
-                if done < least * self.seeds:
-                    missing.append(f"{done} {what}, and {least} a seed are the least")
-        if self.seeds >= MANY_SEEDS:
-            missing += [f"never reached: {what}" for what in MUST_REACH if not self.counts[what]]
+                if count < minimum * self.seeds:
+                    missing.append(f"{count} {name}, expected at least {minimum} per seed")
+        if self.seeds >= FULL_COVERAGE_SEEDS:
+            missing += [f"never reached: {name}" for name in MUST_REACH if not self.counts[name]]
         return missing
 
 
-def summed(reports: Iterable[Report]) -> Summary:
-    """The sums; an unfinished run counts as far as it came."""
+def summarize(reports: Iterable[Report]) -> Summary:
+    """Add up the reports. A run that failed counts up to its failure."""
     summary = Summary()
     for report in reports:
         summary.seeds += 1

@@ -1,4 +1,4 @@
-"""Whom a fault strikes: the leader more often than others."""
+"""Chooses the node that a fault affects, favoring the leader."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Targets:
         return self._random.choice(up) if up else None
 
     def leader(self) -> SimulatedNode | None:
-        """Of those who believe to lead, mostly the right one."""
-        leading = [
+        """Return a node that considers itself the leader, usually the one with the highest term."""
+        leaders = [
             node for node in self.up() if node.engine is not None and node.engine.is_leader()
         ]
-        if leading and self._random.random() < 0.1:
-            return self._random.choice(leading)
-        return max(leading, key=lambda node: node.engine.term() if node.engine else 0, default=None)
+        if leaders and self._random.random() < 0.1:
+            return self._random.choice(leaders)
+        return max(leaders, key=lambda node: node.engine.term() if node.engine else 0, default=None)

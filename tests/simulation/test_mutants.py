@@ -1,7 +1,4 @@
-"""Every guard of consensus is missed when it is taken out.
-
-The run that misses it is clean while the guard is there.
-"""
+"""Every mutant is caught, by a scenario or a seed that passes without it."""
 
 import os
 import subprocess
@@ -12,7 +9,7 @@ import pytest
 
 from tests.simulation.known_seeds import known_seeds
 from tests.simulation.mutants import MUTANTS, mutation
-from tests.simulation.scripted import SCRIPTS, played
+from tests.simulation.scenarios import SCENARIOS, run_scenario
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -32,23 +29,23 @@ def simulate(*arguments):
     )
 
 
-def test_each_guard_has_a_script_or_a_seed():
-    assert set(MUTANTS) == set(SCRIPTS) | set(SEEDED)
+def test_every_mutant_has_a_scenario_or_a_seed():
+    assert set(MUTANTS) == set(SCENARIOS) | set(SEEDED)
 
 
-@pytest.mark.parametrize("mutant", SCRIPTS)
-def test_a_script_misses_the_guard(mutant):
+@pytest.mark.parametrize("mutant", SCENARIOS)
+def test_scenario_catches_mutant(mutant):
     with mutation(mutant):
-        assert played(mutant)
+        assert run_scenario(mutant)
 
 
-@pytest.mark.parametrize("mutant", SCRIPTS)
-def test_its_script_does_no_harm_while_it_is_there(mutant):
-    assert played(mutant) == ""
+@pytest.mark.parametrize("mutant", SCENARIOS)
+def test_scenario_passes_without_mutant(mutant):
+    assert run_scenario(mutant) == ""
 
 
 @pytest.mark.parametrize("mutant", SEEDED)
-def test_a_seed_misses_the_guard(mutant):
+def test_seed_catches_mutant(mutant):
     run = simulate("--mutant", mutant, "--seeds", "20")
     assert run.returncode == 1, run.stdout + run.stderr
     assert ", 1 violations" in run.stdout

@@ -1,4 +1,4 @@
-"""The simulated disk forgets what was not synced, and only that; it fails on demand."""
+"""The simulated disk loses only unsynced data, and fails on demand."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ ROOT = Path("/disk")
 A = ROOT / "a"
 
 
-def outcomes(make, look, count: int = 300) -> set:
-    """What `look` sees after `make` and a crash, over many seeds."""
+def outcomes(prepare, observe, count: int = 300) -> set:
+    """Return everything that `observe` sees after `prepare` and a crash, over many seeds."""
     seen = set()
     for seed in range(count):
         files = SimulatedFiles(ROOT)
-        make(files)
+        prepare(files)
         files.crash(Random(seed))
-        seen.add(look(files))
+        seen.add(observe(files))
     return seen
 
 
@@ -36,73 +36,73 @@ def test_a_durable_write_survives_every_crash():
     }
 
 
-def test_a_replacement_is_whole_or_has_not_happened():
-    def make(files: SimulatedFiles) -> None:
+def test_rename_is_atomic():
+    def prepare(files: SimulatedFiles) -> None:
         write_durably(files, A, b"old")
         handle = files.create(ROOT / "a.new")
         files.write(handle, 0, b"new")
         files.sync(handle)
         files.rename(ROOT / "a.new", A)
 
-    assert outcomes(make, lambda files: read_file(files, A)) == {b"old", b"new"}
+    assert outcomes(prepare, lambda files: read_file(files, A)) == {b"old", b"new"}
 
 
-def test_a_name_that_was_not_synced_may_be_gone():
-    def make(files: SimulatedFiles) -> None:
+def test_unsynced_directory_entry_may_be_lost():
+    def prepare(files: SimulatedFiles) -> None:
         files.sync(files.create(A))
         files.sync(files.create(ROOT / "b"))
 
-    assert outcomes(make, names) == {(), ("a",), ("b",), ("a", "b")}
+    assert outcomes(prepare, names) == {(), ("a",), ("b",), ("a", "b")}
 
 
-def test_a_removal_that_was_not_synced_may_not_have_happened():
-    def make(files: SimulatedFiles) -> None:
+def test_unsynced_unlink_may_be_undone():
+    def prepare(files: SimulatedFiles) -> None:
         write_durably(files, A, b"1")
         files.unlink(A)
 
-    assert outcomes(make, names) == {(), ("a",)}
+    assert outcomes(prepare, names) == {(), ("a",)}
 
 
-def test_what_lies_in_a_directory_that_is_lost_is_lost():
-    def make(files: SimulatedFiles) -> None:
+def test_lost_directory_loses_its_files():
+    def prepare(files: SimulatedFiles) -> None:
         files.make_directory(ROOT / "d")
         write_durably(files, ROOT / "d" / "a", b"1")
 
-    def look(files: SimulatedFiles) -> bool:
+    def observe(files: SimulatedFiles) -> bool:
         try:
             return read_file(files, ROOT / "d" / "a") == b"1"
         except FileNotFoundError:
             return False
 
-    assert outcomes(make, look) == {True, False}
+    assert outcomes(prepare, observe) == {True, False}
 
 
-def test_bytes_that_were_not_synced_are_kept_lost_or_torn_by_sectors():
+def test_unsynced_data_is_kept_lost_or_torn_by_sector():
     new = b"n" * (3 * SECTOR_BYTES)
 
-    def make(files: SimulatedFiles) -> None:
+    def prepare(files: SimulatedFiles) -> None:
         write_durably(files, A, b"o" * 10)
         files.write(files.open(A), 10, new)
 
-    seen = outcomes(make, lambda files: files.content(A))
-    whole = b"o" * 10 + new
+    seen = outcomes(prepare, lambda files: files.content(A))
+    complete = b"o" * 10 + new
     assert b"o" * 10 in seen
-    assert whole in seen
-    assert any(len(content) < len(whole) and whole.startswith(content) for content in seen)
+    assert complete in seen
+    assert any(len(content) < len(complete) and complete.startswith(content) for content in seen)
     assert any(bytes(SECTOR_BYTES) in content for content in seen)
     assert all(content.startswith(b"o" * 10) for content in seen)
     for content in seen:
         for start in range(0, len(content), SECTOR_BYTES):
-            share = content[max(start, 10) : start + SECTOR_BYTES]
-            assert share.strip(b"n") == b"" or share.strip(b"\0") == b""
+            sector = content[max(start, 10) : start + SECTOR_BYTES]
+            assert sector.strip(b"n") == b"" or sector.strip(b"\0") == b""
 
 
-def test_a_truncation_that_was_not_synced_has_happened_or_not():
-    def make(files: SimulatedFiles) -> None:
+def test_unsynced_truncation_is_atomic():
+    def prepare(files: SimulatedFiles) -> None:
         write_durably(files, A, b"0123456789")
         files.truncate(files.open(A), 3)
 
-    assert outcomes(make, lambda files: files.content(A)) == {b"0123456789", b"012"}
+    assert outcomes(prepare, lambda files: files.content(A)) == {b"0123456789", b"012"}
 
 
 def test_a_killed_process_loses_its_handles_and_nothing_else():
@@ -116,7 +116,7 @@ def test_a_killed_process_loses_its_handles_and_nothing_else():
         files.write(handle, 0, b"2")
 
 
-def test_one_seed_is_one_outcome():
+def test_crash_is_deterministic_for_a_seed():
     def run(seed: int) -> bytes:
         files = SimulatedFiles(ROOT)
         write_durably(files, A, b"")
@@ -137,8 +137,8 @@ def test_the_nth_operation_fails_and_the_next_does_not():
     files.sync(handle)
 
 
-def test_what_a_failed_sync_leaves_can_be_read_but_no_later_sync_writes_it():
-    def make(files: SimulatedFiles) -> None:
+def test_data_of_a_failed_sync_is_readable_but_never_written():
+    def prepare(files: SimulatedFiles) -> None:
         write_durably(files, A, b"o" * 3 * SECTOR_BYTES)
         handle = files.open(A)
         files.write(handle, 0, b"n" * 2 * SECTOR_BYTES)
@@ -151,10 +151,10 @@ def test_what_a_failed_sync_leaves_can_be_read_but_no_later_sync_writes_it():
 
     written = b"w" + b"n" * (SECTOR_BYTES - 1)
     old = b"o" * SECTOR_BYTES
-    assert outcomes(make, lambda files: files.content(A)) == {old + written + old}
+    assert outcomes(prepare, lambda files: files.content(A)) == {old + written + old}
 
 
-def test_a_write_that_fails_has_written_a_part():
+def test_failed_write_is_partial():
     files = SimulatedFiles(ROOT)
     handle = files.create(A)
     files.fail_at(files.operation_count + 1, errno.ENOSPC)
@@ -163,7 +163,7 @@ def test_a_write_that_fails_has_written_a_part():
     assert files.content(A) == b"1234"
 
 
-def test_after_a_crash_nothing_happens_until_power_is_back():
+def test_all_operations_fail_after_a_crash_until_restart():
     files = SimulatedFiles(ROOT)
     write_durably(files, A, b"old")
     files.crash_at(files.operation_count + 1)

@@ -1,4 +1,4 @@
-"""Both stores of simulated nodes are one state machine, and lose no more than a power loss may."""
+"""The in-memory and RocksDB stores behave identically, and lose only unsynced writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BATCHES = st.lists(
 
 
 @given(BATCHES, st.integers(0, 12), st.integers(0, 12))
-def test_rows_are_what_is_left_of_the_batches(batches, synced, taken_back):
+def test_rollback_restores_earlier_rows(batches, synced, rolled_back):
     rows = MemoryRows()
     states = [{}]
     for number, batch in enumerate(batches):
@@ -36,32 +36,32 @@ def test_rows_are_what_is_left_of_the_batches(batches, synced, taken_back):
         deletes = [(table, key) for (table, key), is_put in batch.items() if not is_put]
         rows.write(puts, deletes)
         state = {**states[-1], **{(table, key): value for table, key, value in puts}}
-        states.append({place: row for place, row in state.items() if place not in deletes})
+        states.append({location: row for location, row in state.items() if location not in deletes})
         assert [key for key, _ in rows.forward(Table.LATEST, b"", b"")] == in_order(states[-1])
         if number == synced:
             rows.sync()
-    unsynced = min(taken_back, rows.unsynced)
-    rows.take_back(unsynced)
-    left = states[len(batches) - unsynced]
-    assert [key for key, _ in rows.forward(Table.LATEST, b"", b"")] == in_order(left)
-    assert [key for key, _ in rows.backward(Table.LATEST, b"\xff", b"")] == in_order(left)[::-1]
+    unsynced = min(rolled_back, rows.unsynced)
+    rows.roll_back(unsynced)
+    expected = states[len(batches) - unsynced]
+    assert [key for key, _ in rows.forward(Table.LATEST, b"", b"")] == in_order(expected)
+    assert [key for key, _ in rows.backward(Table.LATEST, b"\xff", b"")] == in_order(expected)[::-1]
     for table in TABLES:
         for key in KEYS:
-            assert rows.get(table, key) == left.get((table, key))
+            assert rows.get(table, key) == expected.get((table, key))
 
 
 def in_order(state):
     return sorted(key for table, key in state if table is Table.LATEST)
 
 
-def some_groups(store, random, count):
-    """Entries as a leader would make them: writes, deletes, conflicts."""
+def random_entries(store, random, count):
+    """Yield entries as a leader would create them: writes, deletes and conflicts."""
     writer = Writer()
     for index in range(1, count + 1):
         key = f"k{random.randrange(4)}"
         operation = delete(key) if random.random() < 0.2 else write(key, b"%d" % index)
-        wanted = [version_is(key, random.randrange(3))] if random.random() < 0.3 else []
-        payload = store.group([writer.submit(operation, preconditions=wanted)])
+        preconditions = [version_is(key, random.randrange(3))] if random.random() < 0.3 else []
+        payload = store.group([writer.submit(operation, preconditions=preconditions)])
         yield Entry(index, 1, payload)
 
 
@@ -73,18 +73,18 @@ def apply(store, entry):
 def stores(tmp_path):
     clock = iter(range(1_700_000_000_000_000, 1_800_000_000_000_000, 1_000))
     files = SimulatedFiles(DISK)
-    made = (
+    created = (
         MemoryStore(files, lambda: next(clock)),
         RocksStore(tmp_path / "s", files, lambda: 0),
     )
-    yield made
-    for store in made:
+    yield created
+    for store in created:
         store.kill()
 
 
-def test_memory_and_rocksdb_are_one_state_machine(stores):
+def test_memory_and_rocksdb_stores_agree(stores):
     memory, rocks = stores
-    for entry in some_groups(memory, Random(1), 60):
+    for entry in random_entries(memory, Random(1), 60):
         assert apply(memory, entry) == apply(rocks, entry)
     assert memory.head == rocks.head
     assert memory.position() == rocks.position()
@@ -94,9 +94,9 @@ def test_memory_and_rocksdb_are_one_state_machine(stores):
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["memory", "rocksdb"])
-def test_a_power_loss_keeps_a_beginning_and_all_that_was_synced(stores, kind):
+def test_power_loss_keeps_a_prefix_that_includes_all_synced_writes(stores, kind):
     store = stores[kind]
-    entries = list(some_groups(stores[0], Random(2), 160))
+    entries = list(random_entries(stores[0], Random(2), 160))
     heads = [store.head]
     for seed in range(8):
         synced, last = 20 * seed + 8, 20 * seed + 20
@@ -116,9 +116,9 @@ def test_a_power_loss_keeps_a_beginning_and_all_that_was_synced(stores, kind):
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["memory", "rocksdb"])
-def test_a_kill_loses_nothing_and_a_checkpoint_is_all_of_it(stores, kind, tmp_path):
+def test_kill_loses_nothing_and_checkpoint_is_complete(stores, kind, tmp_path):
     store = stores[kind]
-    for entry in some_groups(stores[0], Random(3), 20):
+    for entry in random_entries(stores[0], Random(3), 20):
         apply(store, entry)
     store.kill()
     store.start()

@@ -1,4 +1,4 @@
-"""Seeds of the simulated cluster that every change must survive, and that a seed is one run."""
+"""Runs the simulation on fixed seeds, and checks that it is deterministic."""
 
 import os
 import re
@@ -17,10 +17,10 @@ from tests.simulation.checker import Violation
 from tests.simulation.known_seeds import known_seeds
 from tests.simulation.options import (
     BOOKINGS_FROM,
+    ERASERS_FROM,
     FAULTS,
-    FORGETTERS_FROM,
     HOLDERS_FROM,
-    TRIMMERS_FROM,
+    RETENTION_FROM,
     UPGRADES_FROM,
     draw,
 )
@@ -38,13 +38,13 @@ SEEDS = 100
 HOURS_MIN = 1.2
 OPERATIONS_MIN = 30_000
 FAULTS_MIN = 5_000
-PATIENCE_S = 1800
+TIMEOUT_S = 1800
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(PATIENCE_S)]
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(TIMEOUT_S)]
 
 
 def simulate(*arguments, timeout=600, **environment):
-    """The script in a process of its own, for it needs hash randomisation off."""
+    """Run the script in a subprocess, because it needs hash randomization off."""
     return subprocess.run(
         [sys.executable, SIMULATE, *map(str, arguments)],
         capture_output=True,
@@ -59,74 +59,76 @@ def traces(run):
     return [line for line in run.stdout.splitlines() if "trace" in line]
 
 
-def test_what_was_found_once_stays_mended():
-    # The last test of this file runs those below SEEDS.
+def test_regression_seeds_pass():
+    # test_guarantees_hold_under_faults runs the seeds below SEEDS.
     for seed in sorted({seed.number for seed in known_seeds() if seed.number >= SEEDS}):
         run = simulate("--seeds", 1, "--start", seed)
         assert run.returncode == 0, run.stdout + run.stderr
 
 
-def test_a_cluster_survives_upgrades_and_ways_back():
+def test_cluster_survives_upgrades_and_downgrades():
     run = simulate("--seeds", 6, "--start", UPGRADES_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
-    assert "earlier program refused" in run.stdout
+    assert "old release rejected" in run.stdout
 
 
-def test_no_holder_writes_past_its_lease_and_nothing_ends_early():
+def test_leases_are_fenced_and_nothing_expires_early():
     run = simulate("--seeds", 3, "--start", HOLDERS_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
-    for met in ("holder's write: refused", "lease ended by a leader", "value expired"):
-        assert met in run.stdout
+    for counter in ("holder write: rejected", "lease expired", "value expired"):
+        assert counter in run.stdout
 
 
 def test_no_slot_is_booked_twice():
     run = simulate("--seeds", 2, "--start", BOOKINGS_FROM, "--seconds", 25, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
-    for met in ("booking: done", "booking: refused"):
-        assert met in run.stdout
+    for counter in ("booking: done", "booking: rejected"):
+        assert counter in run.stdout
 
 
-def test_nothing_is_left_of_what_was_erased():
-    run = simulate("--seeds", 3, "--start", FORGETTERS_FROM, "--verbose")
+def test_erased_values_are_gone():
+    run = simulate("--seeds", 3, "--start", ERASERS_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
-    for met in ("forgetter's erase: done", "forgetter's remove: done"):
-        assert met in run.stdout
+    for counter in ("eraser erase: done", "eraser remove: done"):
+        assert counter in run.stdout
 
 
-def test_trimming_leaves_all_nodes_alike():
-    run = simulate("--seeds", 3, "--start", TRIMMERS_FROM, "--verbose")
+def test_nodes_stay_identical_under_retention():
+    run = simulate("--seeds", 3, "--start", RETENTION_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
     assert "history trimmed" in run.stdout
 
 
-def test_a_seed_is_one_run_in_whatever_process():
+def test_seed_is_deterministic_across_processes():
     seeds = ("--seeds", 3, "--start", 7, "--seconds", 5, "--verbose")
-    one = simulate(*seeds)
-    two = simulate(*seeds, "--jobs", 3, PYTHONHASHSEED="5")
-    assert len(set(traces(one))) == 3
-    assert traces(one) == traces(two)
+    first = simulate(*seeds)
+    second = simulate(*seeds, "--jobs", 3, PYTHONHASHSEED="5")
+    assert len(set(traces(first))) == 3
+    assert traces(first) == traces(second)
 
 
-def test_a_run_asks_no_clock_of_the_machine(monkeypatch):
+def test_run_reads_no_real_clock(monkeypatch):
     with monkeypatch.context() as patched:
         for clock in ("monotonic", "time", "time_ns", "perf_counter"):
-            patched.setattr(time, clock, partial(pytest.fail, f"time.{clock} was asked"))
+            patched.setattr(time, clock, partial(pytest.fail, f"time.{clock} was called"))
         report = World(replace(draw(7), faulty_s=10.0)).run()
     assert report.violation == ""
 
 
-def test_a_violation_comes_with_the_command_that_shows_it_again():
-    run = simulate("--seeds", 3, "--mutant", "no flush before an answer")
+def test_violation_prints_the_command_to_reproduce_it():
+    run = simulate("--seeds", 3, "--mutant", "no flush before a response")
     assert run.returncode == 1
     assert "before it is synced" in run.stdout
     command = run.stdout.splitlines()[-1].removeprefix("again: ")
-    assert command == "scripts/simulate.py --seeds 1 --start 0 --mutant 'no flush before an answer'"
+    assert (
+        command == "scripts/simulate.py --seeds 1 --start 0 --mutant 'no flush before a response'"
+    )
 
 
-def test_a_script_goes_before_the_seeds():
-    run = simulate("--seeds", 1, "--mutant", "stale acknowledgements count")
+def test_scenario_runs_before_the_seeds():
+    run = simulate("--seeds", 1, "--mutant", "stale acknowledgements accepted")
     assert run.returncode == 1
-    assert run.stdout.startswith("script: a_slow_acknowledgement: ")
+    assert run.stdout.startswith("scenario: delayed_acknowledgement: ")
 
 
 def test_the_mutants_are_listed():
@@ -135,16 +137,16 @@ def test_the_mutants_are_listed():
     assert "always truncate" in run.stdout.splitlines()
 
 
-def test_a_run_that_did_too_little_is_red():
+def test_insufficient_coverage_fails_the_run():
     idle = Summary(seeds=SEEDS)
-    missing = idle.too_little()
-    assert any("operations" in what for what in missing)
-    assert any("faults" in what for what in missing)
+    missing = idle.coverage_gaps()
+    assert any("operations" in gap for gap in missing)
+    assert any("faults" in gap for gap in missing)
     assert all(f"never reached: fault: {fault}" in missing for fault in FAULTS)
-    assert Summary(seeds=1).too_little() == []
+    assert Summary(seeds=1).coverage_gaps() == []
 
 
-def test_between_them_seeds_draw_every_kind_of_cluster():
+def test_seeds_cover_every_kind_of_cluster_and_fault():
     drawn = [draw(seed) for seed in range(SEEDS)]
     assert {options.nodes for options in drawn} >= {1, 3, 5}
     assert {options.adversarial for options in drawn} == {True, False}
@@ -152,10 +154,10 @@ def test_between_them_seeds_draw_every_kind_of_cluster():
     assert {fault for options in drawn for fault in options.rates} == set(FAULTS)
 
 
-# The last in this file: it alone keeps two processors busy, so nothing need wait for one.
+# This test uses two CPUs by itself, so it comes after the others.
 @pytest.mark.slow
-def test_nothing_promised_is_broken_under_faults():
-    run = simulate("--seeds", SEEDS, "--jobs", 2, timeout=PATIENCE_S - 10)
+def test_guarantees_hold_under_faults():
+    run = simulate("--seeds", SEEDS, "--jobs", 2, timeout=TIMEOUT_S - 10)
     assert run.returncode == 0, run.stdout + run.stderr
     line = LINE.match(run.stdout)
     assert line, run.stdout
@@ -166,7 +168,7 @@ def test_nothing_promised_is_broken_under_faults():
     assert int(line["violations"]) == 0
 
 
-def test_an_answer_stays_what_it_is_until_a_clock_jumps_and_lets_it_expire():
+def test_retry_must_get_the_same_result_unless_a_clock_jump_expired_it():
     world, submission = World(draw(0)), Submission(0, 0, b"a transaction")
     conflict, expired = Rejected(Reason.CONFLICT, "no"), Rejected(Reason.OP_ID_EXPIRED, "too old")
     world.decided("n1", submission, conflict)
@@ -174,5 +176,5 @@ def test_an_answer_stays_what_it_is_until_a_clock_jumps_and_lets_it_expire():
         world.decided("n2", submission, expired)
     world.count("fault: clock jump")
     world.decided("n2", submission, expired)
-    with pytest.raises(Violation, match="n1 answered"):
+    with pytest.raises(Violation, match="n1 returned"):
         world.decided("n2", submission, Rejected(Reason.CONFLICT, "another"))

@@ -1,4 +1,4 @@
-"""Why there is an adapter, continued: what the library forgets over restarts and long ways back."""
+"""More scenarios like those in test_stock_library.py: restarts, and divergent logs."""
 
 from pathlib import Path
 
@@ -9,11 +9,11 @@ from statehouse_cluster.interfaces import Position
 from statehouse_cluster.recovery import DivergedError, InstallMarker, reconcile
 
 from tests.simulation.files import SimulatedFiles
-from tests.simulation.scripted import wrote
-from tests.simulation.stage import EngineStage
-from tests.simulation.stock_stage import StockStage
+from tests.simulation.scenarios import write_all
+from tests.simulation.scripted_cluster import RaftCluster
+from tests.simulation.stock_cluster import StockCluster
 
-# It opens files and leaves them to the garbage collector.
+# The library leaves open files to the garbage collector.
 LEAKS = pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
@@ -22,99 +22,101 @@ LEAKS = pytest.mark.filterwarnings(
 # Nodes restart after the cluster has grown.
 
 
-def a_restart_after_growing(stage):
-    stage.campaign("A")
-    stage.settle("ABC")
+def restart_after_adding_members(cluster):
+    cluster.campaign("A")
+    cluster.settle("ABC")
     for name, others in (("D", "ABC"), ("E", "ABCD")):
-        stage.join(name, others, "A")
+        cluster.join(name, others, "A")
         for other in others:
-            stage.connect(other, name)
-        stage.settle("ABCDE" if name == "E" else "ABCD", rounds=12)
-    stage.links.clear()
-    stage.queues.clear()
+            cluster.connect(other, name)
+        cluster.settle("ABCDE" if name == "E" else "ABCD", rounds=12)
+    cluster.links.clear()
+    cluster.queues.clear()
     for name in "BC":
-        stage.restart(name)
-    stage.connect("B", "C")
-    stage.connect_all("ADE")
-    stage.campaign("B")
-    stage.deliver("B", "C")
-    stage.deliver("C", "B")
-    stage.write("B", "right")
-    stage.tick("B")
+        cluster.restart(name)
+    cluster.connect("B", "C")
+    cluster.connect_all("ADE")
+    cluster.campaign("B")
+    cluster.deliver("B", "C")
+    cluster.deliver("C", "B")
+    cluster.write("B", "right")
+    cluster.tick("B")
     for _ in range(3):
-        stage.beat("B")
-        stage.deliver("B", "C")
-        stage.deliver("C", "B")
-    stage.tick("B")
-    if not stage.leads("A"):
-        stage.campaign("A")
-    stage.settle("ADE")
-    stage.write("A", "left")
-    stage.settle("ADE")
-    return stage.acked & {"left", "right"}
+        cluster.heartbeat("B")
+        cluster.deliver("B", "C")
+        cluster.deliver("C", "B")
+    cluster.tick("B")
+    if not cluster.is_leader("A"):
+        cluster.campaign("A")
+    cluster.settle("ADE")
+    cluster.write("A", "left")
+    cluster.settle("ADE")
+    return cluster.acked & {"left", "right"}
 
 
 @LEAKS
-def test_stock_lets_two_of_five_commit_alone(play, tmp_path):
-    stage = play(StockStage, "ABC", folder=tmp_path)
-    for node in stage.nodes.values():
-        # All of it happens within the second between two writes of the commit index.
+def test_stock_lets_two_of_five_commit_alone(make_cluster, tmp_path):
+    cluster = make_cluster(StockCluster, "ABC", directory=tmp_path)
+    for node in cluster.nodes.values():
+        # Everything happens within the second between two writes of the commit index.
         node._SyncObj__numOneSecondDumps = 10**9
-    assert a_restart_after_growing(stage) == {"left", "right"}
+    assert restart_after_adding_members(cluster) == {"left", "right"}
 
 
-def test_ours_counts_every_member_its_log_knows_from_the_start(play):
-    assert a_restart_after_growing(play(EngineStage, "ABC")) == {"left"}
+def test_ours_restores_the_membership_from_its_log(make_cluster):
+    assert restart_after_adding_members(make_cluster(RaftCluster, "ABC")) == {"left"}
 
 
-# A follower has a tail that nobody else has, and more to learn than one message holds.
+# A follower has uncommitted entries, and is missing more than one message can carry.
 
 
-def a_long_way_back(stage):
-    stage.campaign("A")
-    stage.settle("ABC")
-    stage.isolate("A")
-    wrote(stage, "A", [f"u{number}" for number in range(5)])
-    stage.tick("A")
-    stage.campaign("B")
-    stage.settle("BC")
-    wrote(stage, "B", [f"{number:02d}" + "v" * 5000 for number in range(30)])
-    stage.settle("BC")
-    stage.campaign("C")
-    stage.settle("BC")
-    assert stage.leads("C")
-    stage.connect("A", "B")
-    stage.connect("A", "C")
-    stage.settle("ABC", rounds=100)
-    return stage.lost("A")
+def catch_up_after_divergence(cluster):
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    cluster.isolate("A")
+    write_all(cluster, "A", [f"u{number}" for number in range(5)])
+    cluster.tick("A")
+    cluster.campaign("B")
+    cluster.settle("BC")
+    write_all(cluster, "B", [f"{number:02d}" + "v" * 5000 for number in range(30)])
+    cluster.settle("BC")
+    cluster.campaign("C")
+    cluster.settle("BC")
+    assert cluster.is_leader("C")
+    cluster.connect("A", "B")
+    cluster.connect("A", "C")
+    cluster.settle("ABC", rounds=100)
+    return cluster.lost("A")
 
 
-def test_stock_never_brings_the_follower_back(play):
-    assert len(a_long_way_back(play(StockStage, "ABC", batch_bytes=2**16))) == 30
+def test_stock_follower_never_catches_up(make_cluster):
+    assert (
+        len(catch_up_after_divergence(make_cluster(StockCluster, "ABC", batch_bytes=2**16))) == 30
+    )
 
 
-def test_ours_brings_the_follower_back(play):
-    assert a_long_way_back(play(EngineStage, "ABC", batch_bytes=2**16)) == []
+def test_ours_follower_catches_up(make_cluster):
+    assert catch_up_after_divergence(make_cluster(RaftCluster, "ABC", batch_bytes=2**16)) == []
 
 
-# The disk kept what was committed, but not the entries.
+# The disk kept the commit index, but lost the entries.
 
 
 @LEAKS
-def test_stock_acknowledges_alone_after_its_log_was_lost(play, tmp_path):
+def test_stock_acknowledges_alone_after_its_log_was_lost(make_cluster, tmp_path):
     for name in "ABC":
-        kept = {"raftCommitIndex": 50, "currentTerm": 3, "votedForNodeId": None}
-        MetaStorer(str(tmp_path / f"{name}.journal.meta")).storeMeta(kept)
-    stage = play(StockStage, "ABC", folder=tmp_path)
-    stage.campaign("A")
-    stage.deliver("A", "B")
-    stage.deliver("B", "A")
-    assert stage.leads("A")
-    stage.isolate("A")
-    stage.write("A", "w")
-    stage.tick("A")
-    stage.tick("A")
-    assert stage.acked == {"w"}
+        metadata = {"raftCommitIndex": 50, "currentTerm": 3, "votedForNodeId": None}
+        MetaStorer(str(tmp_path / f"{name}.journal.meta")).storeMeta(metadata)
+    cluster = make_cluster(StockCluster, "ABC", directory=tmp_path)
+    cluster.campaign("A")
+    cluster.deliver("A", "B")
+    cluster.deliver("B", "A")
+    assert cluster.is_leader("A")
+    cluster.isolate("A")
+    cluster.write("A", "w")
+    cluster.tick("A")
+    cluster.tick("A")
+    assert cluster.acked == {"w"}
 
 
 def test_ours_refuses_to_start_without_the_entries_it_applied():

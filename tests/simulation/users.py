@@ -1,12 +1,13 @@
-"""Users of the SDK: its real session, commits, retries and endpoints, on the simulated cluster.
+"""SDK users: the real session, commit, retry and endpoint code, run against the simulated cluster.
 
-The SDK's calls are coroutines over a transport; this one is a simulated network in virtual time:
-a call travels to the node at that address, or fails as gRPC would make it fail. Each user does one
-thing at a time, as tests/checkers demand, and records what it did and how that ended.
+SDK calls are coroutines over a transport. This transport uses virtual time: a call reaches the node
+at its address, or fails as it would with gRPC. Each user makes one call at a time, as
+tests/checkers requires, and records it and its outcome.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from random import Random
@@ -31,13 +32,12 @@ from tests.simulation.sdk_wire import Call, Next, Pause, SimulatedWire, Stream
 from tests.simulation.service import serve
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
-
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
+
 _TRIES = 3
-"""So often a user calls commit() again on a transaction whose outcome it does not know."""
+"""How many times a user calls commit() on a transaction whose outcome is unknown."""
 
 
 class Users:
@@ -54,9 +54,9 @@ class Users:
         for user in self.all:
             user.begin()
 
-    def node_ended(self, node: SimulatedNode) -> None:
+    def on_node_stopped(self, node: SimulatedNode) -> None:
         for user in self.all:
-            user.node_ended(node)
+            user.on_node_stopped(node)
 
     @property
     def busy(self) -> list[str]:
@@ -65,7 +65,7 @@ class Users:
 
 @contextmanager
 def virtual_sdk(world: World) -> Iterator[None]:
-    """The SDK's clock is the world's, and so is its chance."""
+    """Make the SDK use the simulation's clock and random numbers."""
     clock = SimpleNamespace(monotonic=lambda: world.now)
     secrets = SimpleNamespace(token_bytes=world.random.randbytes)
     with mock.patch.object(session, "time", clock), mock.patch.object(ids, "secrets", secrets):
@@ -78,32 +78,32 @@ class User:
     def __init__(self, world: World, name: str, known: list[str]) -> None:
         self.name = name
         self._world = world
-        given = tuple(f"{node}:2" for node in known[: world.random.randint(1, len(known))])
+        endpoints = tuple(f"{node}:2" for node in known[: world.random.randint(1, len(known))])
         timeout_s = world.random.choice((2.0, 5.0, 15.0))
         self._session = session.Session(
-            ClientConfig(endpoints=given, timeout_s=timeout_s), SimulatedWire()
+            ClientConfig(endpoints=endpoints, timeout_s=timeout_s), SimulatedWire()
         )
         self._session._random = Random(f"{world.options.seed} {name}")
-        self.last_words = ""
-        """The error it met last."""
+        self.last_error = ""
+        """The most recent error message."""
         self._seen: dict[str, Row] = {}
         self._count = 0
         self._call = 0
-        """The number of the call under way; answers to earlier ones come too late."""
+        """The number of the current call. Responses to earlier calls are ignored."""
         self._server: tuple[SimulatedNode, str] | None = None
-        self._plan: Coroutine[Any, Any, Any] | None = None
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
         self._then: Callable[[Any], None] = lambda result: None
 
     @property
     def is_busy(self) -> bool:
-        return self._plan is not None
+        return self._coroutine is not None
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All nodes it knows."""
+        """The addresses of all nodes that its session knows."""
         return self._session.addresses()
 
-    # -- What it does
+    # -- Requests
 
     def begin(self) -> None:
         self._later(self._next)
@@ -115,11 +115,11 @@ class User:
     def _next(self) -> None:
         if self._world.is_healed:
             return
-        what = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[0]
-        what(lambda operation: self._later(self._next))
+        kind = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[0]
+        kind(lambda operation: self._later(self._next))
 
     def commit(self, then: Callable[[Commit], None], *, free: bool = False) -> None:
-        """A transaction of some keys; its preconditions are what the user has seen of others."""
+        """Commit a few keys, sometimes with a precondition based on an earlier read."""
         random = self._world.random
         keys = [random.choice(KEYS) for _ in range(random.randint(1, self._operations_max))]
         self._count += 1
@@ -135,12 +135,12 @@ class User:
         request = _request(operation)
         if self._world.options.tallies and not free:
             self._world.tallies.add_to(request, random)
-        # A message is the sum of its parts: the SDK adds the op id.
+        # Protobuf messages can be concatenated: the SDK adds the op id.
         pending = PendingCommit(self._session, [request.SerializeToString()])
         self._send(pending, operation, _TRIES, then)
 
     def get(self, then: Callable[[Get], None], *, stale: bool | None = None) -> None:
-        """One key, two keys, or one as some node last knew it."""
+        """Read one or two keys, sometimes with stale consistency."""
         random = self._world.random
         keys = tuple(random.sample(KEYS, random.choice((1, 1, 2))))
         stale = random.random() < 0.2 if stale is None else stale
@@ -153,14 +153,14 @@ class User:
             name = "GetMany"
             request = state.GetManyRequest(namespace=NAMESPACE, agent_id=AGENT, keys=keys)
         request.consistency = consistency
-        plan = self._session.unary(name, request, stale=stale)
-        self._carry_out(plan, partial(self._got, operation, then))
+        coroutine = self._session.unary(name, request, stale=stale)
+        self._start_call(coroutine, partial(self._on_get, operation, then))
 
     def _scan(self, then: Callable[[Scan], None]) -> None:
-        """All keys, in a stream of several messages."""
+        """Scan all keys, in a stream of several messages."""
         operation = Scan(client=self.name, called_at_ns=self._world.now_ns, prefix="")
         request = state.ScanRequest(namespace=NAMESPACE, agent_id=AGENT)
-        self._carry_out(self._session.collect(request), partial(self._scanned, operation, then))
+        self._start_call(self._session.collect(request), partial(self._on_scan, operation, then))
 
     @property
     def _operations_max(self) -> int:
@@ -170,8 +170,8 @@ class User:
         random = self._world.random
         if random.random() < 0.1:
             return None
-        filled = random.randint(8, self._world.options.payload_bytes)
-        return f'"{txn_id}.{number}'.ljust(filled, ".") + '"'
+        size = random.randint(8, self._world.options.payload_bytes)
+        return f'"{txn_id}.{number}'.ljust(size, ".") + '"'
 
     def _preconditions(self, key: str) -> tuple[Precondition, ...]:
         random = self._world.random
@@ -185,7 +185,7 @@ class User:
             return (Precondition(key, "absent"),) if row.value is None else ()
         return (Precondition(key, "unchanged_since", row.commit_ts or 0),)
 
-    # -- How that ends
+    # -- Outcomes
 
     def _send(
         self,
@@ -194,52 +194,52 @@ class User:
         tries: int,
         then: Callable[[Commit], None],
     ) -> None:
-        def ended(result: Any) -> None:
+        def on_done(result: Any) -> None:
             if isinstance(result, errors.OutcomeUnknownError) and tries > 1:
-                self._world.mark("commit sent again, to learn its outcome")
+                self._world.mark("commit retried after an unknown outcome")
                 self._send(pending, operation, tries - 1, then)
             else:
                 pending.finish()
-                self._committed(operation, result)
+                self._on_commit(operation, result)
                 then(operation)
 
-        self._carry_out(pending.send(), ended)
+        self._start_call(pending.send(), on_done)
 
-    def _committed(self, operation: Commit, result: Any) -> None:
-        word = "done"
+    def _on_commit(self, operation: Commit, result: Any) -> None:
+        status = "done"
         if isinstance(result, errors.OutcomeUnknownError):
-            word = "unknown"
+            status = "unknown"
         elif isinstance(result, errors.ConflictError):
-            word, operation.outcome, operation.conflict = "conflict", FAILED, True
+            status, operation.outcome, operation.conflict = "conflict", FAILED, True
         elif isinstance(result, errors.NotAnIntegerError):
-            word, operation.outcome = "no number", FAILED
-            self._world.tallies.refused(operation.txn_id)
+            status, operation.outcome = "not an integer", FAILED
+            self._world.tallies.record_rejection(operation.txn_id)
         elif isinstance(result, errors.TransactionError):
-            self._must_be_excusable(result)
-            word, operation.outcome = "given up", FAILED
+            self._check_unavailable(result)
+            status, operation.outcome = "failed", FAILED
         elif isinstance(result, Exception):
-            raise Violation(f"{self.name} gets {result!r} of a commit")
+            raise Violation(f"{self.name} got {result!r} from a commit")
         else:
             operation.outcome, operation.commit_ts = OK, result.commit_ts
             operation.versions = tuple(result.versions[: len(operation.writes)])
-            self._world.tallies.answered(operation.txn_id, result)
+            self._world.tallies.record_response(operation.txn_id, result)
             self._world.checker.acknowledged(result.commit_ts)
-        if word != "unknown":
+        if status != "unknown":
             operation.returned_at_ns = self._world.now_ns
         if isinstance(result, Exception):
-            self.last_words = str(result)
-        self._noted("commit", word, operation.txn_id)
+            self.last_error = str(result)
+        self._record_outcome("commit", status, operation.txn_id)
 
-    def _must_be_excusable(self, error: errors.TransactionError) -> None:
-        """Nothing a user does here is wrong; only the state of the cluster can be in its way."""
+    def _check_unavailable(self, error: errors.TransactionError) -> None:
+        """Check that the cluster was unavailable, since users send only valid requests."""
         cause = error.cause if isinstance(error, errors.TransactionAbortedError) else None
         if not isinstance(cause, errors.UnavailableError):
-            raise Violation(f"{self.name} gets {error!r}, because of {cause!r}")
+            raise Violation(f"{self.name} got {error!r}, caused by {cause!r}")
 
-    def _got(self, operation: Get, then: Callable[[Get], None], result: Any) -> None:
-        word = "given up"
+    def _on_get(self, operation: Get, then: Callable[[Get], None], result: Any) -> None:
+        status = "failed"
         if not isinstance(result, Exception):
-            word = "done"
+            status = "done"
             records = [result.record] if len(operation.keys) == 1 else result.records
             operation.rows = tuple(map(_row, records))
             operation.served_at = result.served_at
@@ -248,38 +248,38 @@ class User:
             self._world.checker.acknowledged(result.served_at)
             self._world.history.append(operation)
         elif not isinstance(result, errors.UnavailableError):
-            raise Violation(f"{self.name} gets {result!r} of a read")
+            raise Violation(f"{self.name} got {result!r} from a read")
         else:
-            self.last_words = str(result)
-        self._noted("stale get" if operation.stale else "get", word, operation.served_at)
+            self.last_error = str(result)
+        self._record_outcome("stale get" if operation.stale else "get", status, operation.served_at)
         then(operation)
 
-    def _scanned(self, operation: Scan, then: Callable[[Scan], None], result: Any) -> None:
-        word = "given up"
+    def _on_scan(self, operation: Scan, then: Callable[[Scan], None], result: Any) -> None:
+        status = "failed"
         if not isinstance(result, Exception):
-            word = "done"
+            status = "done"
             operation.rows = tuple(_row(record) for message in result for record in message.records)
             operation.served_at = result[0].served_at
             operation.outcome, operation.returned_at_ns = OK, self._world.now_ns
             self._world.checker.acknowledged(operation.served_at)
             self._world.history.append(operation)
         elif not isinstance(result, errors.UnavailableError):
-            raise Violation(f"{self.name} gets {result!r} of a scan")
-        self._noted("scan", word, operation.served_at)
+            raise Violation(f"{self.name} got {result!r} from a scan")
+        self._record_outcome("scan", status, operation.served_at)
         then(operation)
 
-    def _noted(self, what: str, word: str, *more: object) -> None:
-        self._world.count(f"user's {what}: {word}")
-        self._world.trace(self.name, what, word, *more)
+    def _record_outcome(self, kind: str, status: str, *details: object) -> None:
+        self._world.count(f"user {kind}: {status}")
+        self._world.trace(self.name, kind, status, *details)
 
-    # -- How its calls travel
+    # -- Transport
 
-    def _carry_out(self, plan: Coroutine[Any, Any, Any], then: Callable[[Any], None]) -> None:
-        self._plan, self._then = plan, then
-        self._step(partial(plan.send, None))
+    def _start_call(self, coroutine: Coroutine[Any, Any, Any], then: Callable[[Any], None]) -> None:
+        self._coroutine, self._then = coroutine, then
+        self._step(partial(coroutine.send, None))
 
     def _step(self, advance: Callable[[], Any]) -> None:
-        """Lets the plan decide what to do next, until it is at its end."""
+        """Advance the SDK coroutine by one step, and schedule what it waits for."""
         self._call += 1
         self._server = None
         try:
@@ -295,32 +295,32 @@ class User:
                 self._server = step.stream.source
                 self._resume_later(self._delay_s(), step.stream.take())
             else:
-                self._travel(step)
+                self._send_call(step)
 
     def _end(self, result: Any) -> None:
-        self._plan, then = None, self._then
+        self._coroutine, then = None, self._then
         then(result)
 
-    def _resume(self, call: int, answer: Any) -> None:
-        if call != self._call or self._plan is None:
+    def _resume(self, call: int, response: Any) -> None:
+        if call != self._call or self._coroutine is None:
             return
-        if isinstance(answer, FailedAttempt):
-            self._note_failure(answer)
-            self._step(partial(self._plan.throw, answer))
+        if isinstance(response, FailedAttempt):
+            self._record_failure(response)
+            self._step(partial(self._coroutine.throw, response))
         else:
-            self._step(partial(self._plan.send, answer))
+            self._step(partial(self._coroutine.send, response))
 
-    def _resume_later(self, after_s: float, answer: Any) -> None:
+    def _resume_later(self, after_s: float, response: Any) -> None:
         call = self._call
-        self._world.at(self._world.now + after_s, lambda: self._resume(call, answer))
+        self._world.at(self._world.now + after_s, lambda: self._resume(call, response))
 
-    def _travel(self, step: Call) -> None:
+    def _send_call(self, step: Call) -> None:
         world, call = self._world, self._call
         name = step.address.split(":")[0]
         node = world.nodes[name]
         request = step.request
         if step.name == "Commit":
-            # Users write nothing that needs a later feature level, so no backend is asked.
+            # Users write nothing that needs a later feature level, so no backend is needed.
             request = submission(state.CommitRequest.FromString(request), backend=None)
         self._resume_later(step.limit_s, status_codes.timed_out(step.address))
         if name in world.network.hidden:
@@ -338,17 +338,17 @@ class User:
             )
             node.wake(world.now)
 
-        def reply(answer: Any) -> None:
-            if isinstance(answer, list):
-                answer = Stream(answer, (node, step.address))
+        def reply(response: Any) -> None:
+            if isinstance(response, list):
+                response = Stream(response, (node, step.address))
             if name not in world.network.hidden:
                 at = world.now + node.lag_s + self._delay_s()
-                world.at(at, lambda: self._resume(call, answer))
+                world.at(at, lambda: self._resume(call, response))
 
         world.at(world.now + self._delay_s(), arrive)
 
-    def node_ended(self, node: SimulatedNode) -> None:
-        """Its connection breaks; or, when its machine is gone, nothing is heard any more."""
+    def on_node_stopped(self, node: SimulatedNode) -> None:
+        """Break the user's connection, or sometimes leave it silent, as a dead machine would."""
         if (
             self._server is not None
             and self._server[0] is node
@@ -359,13 +359,13 @@ class User:
     def _delay_s(self) -> float:
         return self._world.random.uniform(0.0002, 0.003)
 
-    def _note_failure(self, failure: FailedAttempt) -> None:
+    def _record_failure(self, failure: FailedAttempt) -> None:
         if failure.leader_address:
-            self._world.mark("user sent to the leader")
+            self._world.mark("user redirected to the leader")
         if failure.timed_out:
-            self._world.mark("user kept waiting in vain")
+            self._world.mark("user call timed out")
         if failure.needs_new_op_id:
-            self._world.mark("user forgotten by the cluster")
+            self._world.mark("user session expired")
 
 
 def _request(commit: Commit) -> state.CommitRequest:
@@ -375,10 +375,10 @@ def _request(commit: Commit) -> state.CommitRequest:
         operation = request.operations.add(key=write.key, **names)
         if write.value is not None:
             operation.value.json = write.value.encode()
-    for wanted in commit.preconditions:
-        precondition = request.preconditions.add(key=wanted.key, **names)
-        number = True if wanted.expectation == "absent" else wanted.number
-        setattr(precondition, wanted.expectation, number)
+    for expected in commit.preconditions:
+        precondition = request.preconditions.add(key=expected.key, **names)
+        number = True if expected.expectation == "absent" else expected.number
+        setattr(precondition, expected.expectation, number)
     return request
 
 

@@ -1,8 +1,8 @@
-"""A whole cluster in one thread: time, network, disks and faults are inputs drawn from one seed.
+"""A deterministic cluster in one thread: time, network, disks and faults derive from one seed.
 
-A run has two parts: faults while clients work, then a healed cluster that must come to an end
-(settling.py). Whatever the checker sees to be impossible, any exception of a node, and a cluster
-that does not converge, is a Violation. Time jumps from one event to the next.
+A run has two phases. First, faults are injected while clients work. Then the cluster is healed and
+must recover (convergence.py). A failed check, an exception in a node, or a cluster that does not
+converge is a Violation. Virtual time jumps from one event to the next.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import heapq
 import shutil
 import tempfile
 from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,33 +24,29 @@ from uuid import UUID
 
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk import identity, segment
+from statehouse_cluster.interfaces import Member
 from statehouse_cluster.snapshots import checkpoint, transfer
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Rejected
+from statehouse_server.core.model import Rejected, Submission
 
+from tests.checkers.history import Operation
 from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Checker, Violation
 from tests.simulation.clients import Clients
+from tests.simulation.convergence import Convergence
+from tests.simulation.erasers import Erasers
 from tests.simulation.faults import Faults
-from tests.simulation.forgetters import Forgetters
 from tests.simulation.holders import Holders
 from tests.simulation.network import Network
 from tests.simulation.node import SimulatedNode
-from tests.simulation.settling import Settling
-from tests.simulation.stores import MemoryStore, RocksStore
+from tests.simulation.options import Options
+from tests.simulation.stores import MemoryStore, RocksStore, Store
 from tests.simulation.tallies import Tallies
 from tests.simulation.users import Users, virtual_sdk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from statehouse_cluster.interfaces import Member
-    from statehouse_server.core.model import Submission
-
-    from tests.checkers.history import Operation
     from tests.simulation.disk import SimulatedDisk
-    from tests.simulation.options import Options
-    from tests.simulation.stores import Store
+
 
 _BEGIN = 1000.0
 _BEGIN_US = 1_700_000_000_000_000
@@ -58,19 +55,19 @@ _EVENTS_MAX = 5_000_000
 
 @dataclass
 class Report:
-    """What a run did, and what it met."""
+    """The result of one run."""
 
     seed: int
     virtual_s: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
     marks: Counter[str] = field(default_factory=Counter)
-    """How often each rare thing happened."""
+    """How often each rare condition was reached."""
     trace: str = ""
     violation: str = ""
     cause: Exception | None = None
-    """What a node raised, if that was it."""
+    """The exception that a node raised, if that was the violation."""
     details: str = ""
-    """The same as text, which goes from process to process."""
+    """Its traceback as text, which can be passed between processes."""
 
 
 class World:
@@ -95,75 +92,75 @@ class World:
             self.users = Users(self)
         self.holders = Holders(self)
         self.bookings = Bookings(self)
-        self.forgetters = Forgetters(self)
+        self.erasers = Erasers(self)
         self.event_count = 0
         self.kinds_sent: Counter[str] = Counter()
         self.added_uuids: set[str] = set()
-        """Of disks that founded the cluster, or that somebody asked a leader to add."""
+        """The UUIDs of initial members, and of nodes that a leader was asked to add."""
         self.lost_uuids: set[str] = set()
-        """Of disks that were wiped or replaced."""
+        """The UUIDs of disks that were wiped or replaced."""
         self._disk_count = 0
         self._name_count = 0
-        self._folder: Path | None = None
-        """Where the real stores lie, if this seed has them."""
+        self._directory: Path | None = None
+        """The directory of the RocksDB stores, if this seed uses them."""
         self._faults = Faults(self)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
-        self._answers: dict[bytes, tuple[str, object]] = {}
+        self._results: dict[bytes, tuple[str, object]] = {}
 
     # -- Time
 
     def clock(self) -> float:
-        """Seconds, for the product."""
+        """Return the virtual monotonic time in seconds."""
         return self.now
 
     @property
     def now_ns(self) -> int:
-        """For recordings."""
+        """The virtual time, for operation histories."""
         return int(self.now * 1e9)
 
     def at(self, when: float, action: Callable[[], None]) -> None:
-        """Runs an action at a virtual time."""
+        """Schedule an action at a virtual time."""
         self.event_count += 1
         heapq.heappush(self._events, (when, self.event_count, action))
 
     def run_until(self, end: float, done: Callable[[], bool] = lambda: False) -> bool:
-        """Lets time pass to `end`, or until `done`, called every 50 ms of it, is true."""
-        next_look = self.now
+        """Run events until time `end`, or until `done`, polled every 50 virtual ms, is true."""
+        next_poll = self.now
         events = self._events
         while events and events[0][0] <= end:
             when, _, action = heapq.heappop(events)
             if when > self.now:
                 self.now = when
             action()
-            if self.now >= next_look:
-                next_look = self.now + 0.05
+            if self.now >= next_poll:
+                next_poll = self.now + 0.05
                 if done():
                     return True
             if self.event_count > _EVENTS_MAX:
-                raise Violation("the cluster is busy without end")
-        # Others may have waited for longer meanwhile.
+                raise Violation("too many events: the cluster is livelocked")
+        # A nested call may already have advanced the time further.
         self.now = max(self.now, end)
         return done()
 
     # -- A run
 
     def run(self) -> Report:
-        """The whole run; a violation is in the report, not raised."""
-        with self._virtual_machine(), virtual_sdk(self), self._folder_for_stores():
+        """Run the simulation. A violation is returned in the report, not raised."""
+        with self._virtual_environment(), virtual_sdk(self), self._store_directory():
             try:
-                self._found()
+                self._bootstrap()
                 self._faults.begin()
-                self._clients_work()
+                self._run_clients()
                 self.users.begin()
                 self.holders.begin()
                 self.bookings.begin()
-                self.forgetters.begin()
+                self.erasers.begin()
                 self.run_until(_BEGIN + self.options.faulty_s)
-                Settling(self).settle()
+                Convergence(self).settle()
             except Violation as violation:
                 self.report.violation = str(violation)
-            except Exception as error:  # whatever a node raises stops it: a violation too
+            except Exception as error:  # any exception would stop a real node
                 self.report.violation = f"{type(error).__name__}: {error}"
                 self.report.cause = error
             finally:
@@ -174,15 +171,15 @@ class World:
         return self.report
 
     @contextmanager
-    def _virtual_machine(self) -> Iterator[None]:
-        """The product's clock is the world's; so are its chance and its locks."""
+    def _virtual_environment(self) -> Iterator[None]:
+        """Make the production code use virtual time, seeded UUIDs, and no file locks."""
         uuids = SimpleNamespace(uuid4=lambda: UUID(int=self.random.getrandbits(128)))
         with (
             mock.patch.object(library, "monotonicTime", new=self.clock),
             mock.patch.object(identity, "uuid", uuids),
             mock.patch.object(identity, "_take_lock", return_value=-1),
-            # The states are small here, and minutes are long.
-            mock.patch.object(checkpoint, "CHUNK_BYTES", self.options.snapshot_piece_bytes),
+            # Scale sizes and timeouts down to those of a simulated run.
+            mock.patch.object(checkpoint, "CHUNK_BYTES", self.options.snapshot_chunk_bytes),
             mock.patch.object(transfer, "IDLE_S", 6.0),
             mock.patch.object(transfer, "PROBLEM_S", 3.0),
             mock.patch.object(segment, "LONG_BYTES", self.options.long_bytes),
@@ -190,13 +187,13 @@ class World:
             yield
 
     @contextmanager
-    def _folder_for_stores(self) -> Iterator[None]:
+    def _store_directory(self) -> Iterator[None]:
         if not self.options.rocksdb:
             yield
             return
         self.mark("state kept in RocksDB")
         memory = Path("/dev/shm")
-        self._folder = Path(
+        self._directory = Path(
             tempfile.mkdtemp(
                 prefix="statehouse-simulation-", dir=memory if memory.is_dir() else None
             )
@@ -204,36 +201,36 @@ class World:
         try:
             yield
         finally:
-            shutil.rmtree(self._folder)
+            shutil.rmtree(self._directory)
 
-    def _found(self) -> None:
-        """Nothing fails yet: bootstrap.py has attackers of its own."""
+    def _bootstrap(self) -> None:
+        """Create the initial members without faults. bootstrap.py is tested separately."""
         for number in range(1, self.options.nodes + 1):
             self.add_host(f"n{number}")
-        founders = list(self.nodes.values())
-        members = tuple(node.disk.identify(node.name) for node in founders)
+        initial_nodes = list(self.nodes.values())
+        members = tuple(node.disk.identify(node.name) for node in initial_nodes)
         self.added_uuids.update(member.uuid for member in members)
-        for node in founders:
-            node.disk.join_founders(node.name, members)
+        for node in initial_nodes:
+            node.disk.bootstrap_with(node.name, members)
             node.start()
 
     def new_name(self) -> str:
-        """A name that no node ever had."""
+        """Return a name that no node has had."""
         self._name_count += 1
         return f"m{self._name_count}"
 
     def add_host(self, name: str) -> SimulatedNode:
-        """A new machine with an empty disk, for a node of this name; it is not started."""
+        """Create a machine with an empty disk for a node of this name, without starting it."""
         host = f"n{len(self.nodes) + 1}"
         node = self.nodes[host] = SimulatedNode(self, host, name)
         return node
 
     def at_address(self, address: str) -> SimulatedNode | None:
-        """Whoever may listen there."""
+        """Return the node on the host at this address, if any."""
         return self.nodes.get(address.partition(":")[0])
 
     def node_of(self, member: Member) -> SimulatedNode | None:
-        """The node with the member's disk; None when the disk is gone."""
+        """Return the node that has the member's disk, or None if the disk is gone."""
         node = self.at_address(member.peer_address)
         return node if node is not None and node.uuid == member.uuid else None
 
@@ -242,14 +239,14 @@ class World:
         return f"disk {self._disk_count}"
 
     def new_store(self, disk: SimulatedDisk, node: SimulatedNode) -> Store:
-        """An empty store for a new disk."""
-        if self._folder is None:
+        """Return an empty store for a new disk."""
+        if self._directory is None:
             return MemoryStore(disk.files, node.now_us)
-        folder = self._folder / disk.disk_id.replace(" ", "-")
-        return RocksStore(folder, disk.files, node.now_us)
+        directory = self._directory / disk.disk_id.replace(" ", "-")
+        return RocksStore(directory, disk.files, node.now_us)
 
     def restart_later(self, node: SimulatedNode) -> None:
-        """Starts a node that is down again, soon or late."""
+        """Restart a stopped node after a random delay."""
         if self.is_healed:
             self.at(self.now + 0.1, node.start)
         else:
@@ -257,23 +254,23 @@ class World:
                 self.now + self.random.choice((0.05, 1.0, 6.0)) * self.random.random(), node.start
             )
 
-    def _clients_work(self) -> None:
+    def _run_clients(self) -> None:
         if self.is_healed:
             return
-        self.clients.some_requests()
+        self.clients.send_burst()
         delay_s = self.random.expovariate(self.options.client_rate)
-        self.at(self.now + delay_s, self._clients_work)
+        self.at(self.now + delay_s, self._run_clients)
 
-    # -- What is noted
+    # -- Recording
 
-    def count(self, what: str) -> None:
-        self.report.counts[what] += 1
+    def count(self, name: str) -> None:
+        self.report.counts[name] += 1
 
-    def mark(self, what: str) -> None:
-        self.report.marks[what] += 1
+    def mark(self, name: str) -> None:
+        self.report.marks[name] += 1
 
-    def trace(self, *what: object) -> None:
-        self._hash.update(repr((self.now, *what)).encode())
+    def trace(self, *fields: object) -> None:
+        self._hash.update(repr((self.now, *fields)).encode())
 
     def elected(self, node: SimulatedNode) -> None:
         self.mark("leader elected")
@@ -281,19 +278,21 @@ class World:
             self.mark("leader elected under clog")
         if self.network.blocked:
             self.mark("leader elected in a partition")
-        self.trace("leads", node.host)
+        self.trace("elected", node.host)
 
-    def decided(self, name: str, submission: Submission, answer: object) -> None:
-        """A node answers a user's commit; a later attempt at it gets the same answer.
+    def decided(self, name: str, submission: Submission, result: object) -> None:
+        """Check that every retry of a commit gets the same result.
 
-        Or it hears that the answer is no longer kept. That takes an hour: here, a clock that jumps.
+        The result may also have expired. That takes an hour, which here requires a clock jump.
         """
-        if isinstance(answer, Rejected) and answer.reason == Reason.OP_ID_EXPIRED:
+        if isinstance(result, Rejected) and result.reason == Reason.OP_ID_EXPIRED:
             if not self.report.counts["fault: clock jump"]:
-                raise Violation(f"{name} has forgotten an answer within an hour: {answer.message}")
+                raise Violation(f"{name} lost a receipt within an hour: {result.message}")
             return
-        answered_by, first = self._answers.setdefault(submission.transaction, (name, answer))
-        if first != answer:
-            raise Violation(f"{answered_by} answered {first} to what {name} answers {answer}")
-        if first is not answer:
-            self.mark("retry answered from its receipt")
+        first_node, first = self._results.setdefault(submission.transaction, (name, result))
+        if first != result:
+            raise Violation(
+                f"{first_node} returned {first}, but {name} returned {result} for a retry"
+            )
+        if first is not result:
+            self.mark("retry served from its receipt")

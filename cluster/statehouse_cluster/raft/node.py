@@ -60,8 +60,8 @@ A long disk write runs on another thread while the raft thread keeps sending hea
 reads (`_await_disk`). Incoming messages are held until the next tick, so the log does not change
 during the write.
 
-State transitions are logged at debug level to `statehouse.raft`. Nothing is logged per entry, read
-or heartbeat.
+State transitions are logged at debug level to `statehouse.cluster.raft`. Nothing is logged per
+entry, read or heartbeat.
 """
 
 import logging
@@ -126,7 +126,7 @@ from statehouse_cluster.settings import Bounds, Timing
 # The library wraps its clock in a Python function, and calls it about thirty times per commit.
 library.monotonicTime = time.monotonic
 
-_logger = logging.getLogger("statehouse.raft")
+_logger = logging.getLogger("statehouse.cluster.raft")
 
 # The library's values for `_SyncObj__raftState`.
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2

@@ -1,4 +1,4 @@
-"""Who is a member, how one change follows another, and which changes are refused."""
+"""Applying, encoding and validating configuration changes."""
 
 import msgspec
 import pytest
@@ -32,7 +32,7 @@ raises = st.tuples(st.just(Change.RAISE), st.integers(2, 9))
 changes = st.lists(member_changes | raises, max_size=12)
 
 
-def test_a_change_counts_for_everyone_after_it():
+def test_changes_add_and_remove_members():
     configuration = cluster("n1", "n2").after(Change.ADD, member("n3"))
     assert configuration.names == {"n1", "n2", "n3"}
     configuration = configuration.after(Change.REMOVE, member("n1"))
@@ -45,33 +45,33 @@ def test_a_member_is_found_by_its_name():
     assert cluster("n1", "n2").get("n9") is None
 
 
-def test_a_removal_by_name_alone_remembers_the_disk():
+def test_removal_by_name_records_the_uuid():
     removed = cluster("n1", "n2").after(Change.REMOVE, Member("n2", "", "", ""))
     assert removed.removed == ("uuid of n2",)
 
 
-def test_a_removal_concerns_the_disk_not_who_has_its_name_later():
+def test_removal_does_not_affect_a_later_member_with_the_same_name():
     old = cluster("n1", "n2").after(Change.REMOVE, member("n2"))
     again = old.after(Change.ADD, member("n2", "a new disk"))
     assert again.after(Change.REMOVE, member("n2")) == again
     assert again.removed == ("uuid of n2",)
 
 
-def test_removing_a_stranger_changes_nothing():
+def test_removing_an_unknown_member_changes_nothing():
     assert cluster("n1").after(Change.REMOVE, member("n9")) == cluster("n1")
 
 
 def test_the_list_of_removed_disks_is_bounded():
     configuration = cluster("n0")
     for number in range(1, 1100):
-        passing = member(f"p{number}")
-        configuration = configuration.after(Change.ADD, passing).after(Change.REMOVE, passing)
+        temporary = member(f"p{number}")
+        configuration = configuration.after(Change.ADD, temporary).after(Change.REMOVE, temporary)
     assert len(configuration.removed) == 1024
     assert configuration.removed[-1] == "uuid of p1099"
 
 
 @given(changes)
-def test_members_are_in_order_and_each_is_there_once(steps):
+def test_members_are_sorted_and_unique(steps):
     configuration = cluster("n1", "n2", "n3")
     for step in steps:
         configuration = configuration.after(*step)
@@ -80,26 +80,26 @@ def test_members_are_in_order_and_each_is_there_once(steps):
 
 
 @given(changes)
-def test_a_configuration_and_its_changes_survive_their_bytes(steps):
+def test_configuration_and_changes_round_trip(steps):
     configuration = cluster("n1", "n2", "n3")
     payloads = [encode_change(*step) for step in steps]
     assert [decode_change(payload) for payload in payloads] == steps
-    folded = apply_changes(configuration, payloads)
+    replayed = apply_changes(configuration, payloads)
     for step in steps:
         configuration = configuration.after(*step)
-    assert folded == configuration
+    assert replayed == configuration
     assert decode_configuration(encode_configuration(configuration)) == configuration
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc0", b"\x92\xa3add\xc0", b"\x00", b"{}"])
-def test_other_bytes_are_no_change_and_no_configuration(payload):
+def test_malformed_payload_is_rejected(payload):
     with pytest.raises((msgspec.DecodeError, ValueError)):
         decode_change(payload)
     with pytest.raises(msgspec.DecodeError):
         decode_configuration(payload)
 
 
-def test_a_level_only_rises_and_outlives_changes_of_the_members():
+def test_feature_level_never_decreases_and_survives_membership_changes():
     raised = cluster("n1", "n2").after(Change.RAISE, 4)
     assert raised.after(Change.RAISE, 3) == raised
     assert raised.after(Change.REMOVE, member("n2")).level == 4
@@ -112,12 +112,12 @@ def test_a_configuration_of_an_earlier_release_has_the_first_level():
 
 
 @pytest.mark.parametrize("change", [["add", 3], ["lvl", ["n1", "u", "p", "c"]]])
-def test_a_change_of_the_wrong_thing_is_refused(change):
+def test_change_with_the_wrong_subject_type_is_rejected(change):
     with pytest.raises(ValueError, match=r"Change\."):
         decode_change(msgspec.msgpack.encode(change))
 
 
-def test_an_unknown_kind_of_change_is_refused():
+def test_unknown_change_type_is_rejected():
     payload = encode_change(Change.ADD, member("n1")).replace(b"\xa3add", b"\xa3xyz")
     with pytest.raises(ValueError, match="xyz"):
         decode_change(payload)
@@ -131,43 +131,43 @@ def test_a_majority_is_more_than_half(voters, needed):
 ALL = ("n1", "n2", "n3", "n4")
 
 
-def why(change, name, *, connected=ALL, configuration=None, uuid=""):
+def error_of(change, name, *, connected=ALL, configuration=None, uuid=""):
     configuration = configuration or cluster("n1", "n2", "n3")
     return change_error(configuration, change, member(name, uuid), "n1", connected)
 
 
-def test_sound_changes_are_not_refused():
-    assert why(Change.ADD, "n4") == ""
-    assert why(Change.REMOVE, "n3") == ""
+def test_valid_changes_are_accepted():
+    assert error_of(Change.ADD, "n4") == ""
+    assert error_of(Change.REMOVE, "n3") == ""
 
 
-def test_a_name_is_never_given_twice():
-    assert "already exists" in why(Change.ADD, "n2")
-    assert "already exists" in why(Change.ADD, "n2", uuid="another disk")
+def test_duplicate_name_is_rejected():
+    assert "already exists" in error_of(Change.ADD, "n2")
+    assert "already exists" in error_of(Change.ADD, "n2", uuid="another disk")
 
 
-def test_a_removed_disk_never_comes_back():
+def test_removed_uuid_cannot_rejoin():
     configuration = cluster("n1", "n2", "n3", "n4").after(Change.REMOVE, member("n4"))
-    text = why(Change.ADD, "n9", configuration=configuration, uuid="uuid of n4")
+    text = error_of(Change.ADD, "n9", configuration=configuration, uuid="uuid of n4")
     assert "removed earlier" in text
 
 
-def test_a_stranger_cannot_be_removed():
-    assert "no member named n9" in why(Change.REMOVE, "n9")
+def test_unknown_member_cannot_be_removed():
+    assert "no member named n9" in error_of(Change.REMOVE, "n9")
 
 
 def test_the_leader_does_not_remove_itself():
-    assert "transfer leadership first" in why(Change.REMOVE, "n1")
+    assert "transfer leadership first" in error_of(Change.REMOVE, "n1")
 
 
-def test_a_change_that_would_leave_no_reachable_majority_is_refused():
-    text = why(Change.ADD, "n4", connected=("n1", "n2"))
+def test_change_that_would_lose_quorum_is_rejected():
+    text = error_of(Change.ADD, "n4", connected=("n1", "n2"))
     assert "2 of 4 voters would be reachable and 3 are needed" in text
-    assert "would lose quorum" in why(Change.REMOVE, "n2", connected=("n1",))
-    assert why(Change.REMOVE, "n2", connected=("n1", "n3")) == ""
+    assert "would lose quorum" in error_of(Change.REMOVE, "n2", connected=("n1",))
+    assert error_of(Change.REMOVE, "n2", connected=("n1", "n3")) == ""
 
 
-def test_the_dead_one_of_two_can_go_and_the_last_one_cannot():
+def test_unreachable_member_of_two_can_be_removed_but_not_the_last_member():
     two = cluster("n1", "n2")
-    assert why(Change.REMOVE, "n2", connected=("n1",), configuration=two) == ""
-    assert "transfer" in why(Change.REMOVE, "n1", configuration=cluster("n1"))
+    assert error_of(Change.REMOVE, "n2", connected=("n1",), configuration=two) == ""
+    assert "transfer" in error_of(Change.REMOVE, "n1", configuration=cluster("n1"))

@@ -1,4 +1,4 @@
-"""The journal's face towards the library: positions, changes, and what it refuses to do."""
+"""The log interface that pysyncobj uses: positions, membership entries and forbidden operations."""
 
 from pathlib import Path
 
@@ -42,7 +42,7 @@ def test_positions_count_from_the_first_entry(log):
     assert not log[9:2]
 
 
-def test_positions_move_with_a_cut_and_indexes_do_not(log):
+def test_compaction_shifts_positions_but_not_indexes(log):
     log.flush()
     log.add(APPLICATION + b"five", 5, 2)
     log.flush()
@@ -53,12 +53,12 @@ def test_positions_move_with_a_cut_and_indexes_do_not(log):
     assert log.changes_above(0) == []
 
 
-def test_a_stride_is_nothing_the_library_asks_for(log):
+def test_slice_with_a_step_is_rejected(log):
     with pytest.raises(SafetyViolationError, match="step 2"):
         log[::2]
 
 
-def test_it_knows_which_entries_it_holds(log):
+def test_contains_compares_index_and_term(log):
     assert log.contains(3, 2)
     assert not log.contains(3, 1)
     assert not log.contains(9, 2)
@@ -70,7 +70,7 @@ def test_changes_are_found_without_reading_the_log(log):
     assert log.changes_above(4) == []
 
 
-def test_changes_go_with_the_entries_that_are_truncated(log):
+def test_truncation_removes_membership_changes(log):
     epoch = log.changes_epoch
     log.deleteEntriesFrom(3)
     assert log.changes_above(0) == [b"two"]
@@ -81,10 +81,10 @@ def test_changes_go_with_the_entries_that_are_truncated(log):
     assert log.last_index == 0
 
 
-def test_changes_are_found_again_at_a_start(log, journal):
+def test_changes_are_indexed_at_startup(log, journal):
     log.flush()
-    again = RaftLog(journal, lambda: 0)
-    assert again.changes_above(0) == [b"two", b"four"]
+    reopened = RaftLog(journal, lambda: 0)
+    assert reopened.changes_above(0) == [b"two", b"four"]
 
 
 def test_a_reset_leaves_one_base_and_no_changes(log):
@@ -95,7 +95,7 @@ def test_a_reset_leaves_one_base_and_no_changes(log):
 
 
 @pytest.mark.parametrize("position", [2, 3])
-def test_what_is_committed_is_never_truncated(log, committed, position):
+def test_committed_entries_are_never_truncated(log, committed, position):
     committed[0] = 3
     with pytest.raises(SafetyViolationError, match="entry 3 is committed"):
         log.deleteEntriesFrom(position)
@@ -104,34 +104,34 @@ def test_what_is_committed_is_never_truncated(log, committed, position):
     assert log.last_index == 3
 
 
-def test_the_library_neither_cuts_nor_clears_it(log):
+def test_library_cannot_compact_or_clear_the_log(log):
     with pytest.raises(SafetyViolationError):
         log.deleteEntriesTo(1)
     with pytest.raises(SafetyViolationError):
         log.clear()
 
 
-def test_a_commit_index_is_not_kept_but_known(log, committed):
+def test_commit_index_comes_from_the_node_and_is_not_stored(log, committed):
     log.setRaftCommitIndex(4)
     assert log.getRaftCommitIndex() == 0
     committed[0] = 2
     assert log.getRaftCommitIndex() == 2
 
 
-def test_term_and_vote_are_on_the_disk_when_set(tmp_path):
+def test_term_and_vote_are_durable_when_set(tmp_path):
     files = RealFiles()
     journal = Journal.open(tmp_path / "journal", files, report=lambda line: None)
     log = RaftLog(journal, lambda: 0)
     assert (log.getCurrentTerm(), log.getVotedForNodeId()) == (0, None)
     log.setCurrentTerm(7, "n2")
     other = Journal.open(tmp_path / "journal", files, report=lambda line: None)
-    again = RaftLog(other, lambda: 0)
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (7, "n2")
+    reopened = RaftLog(other, lambda: 0)
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (7, "n2")
     journal.close()
     other.close()
 
 
-def test_what_the_library_does_at_the_end_and_each_second_touches_nothing(log):
+def test_library_timer_and_destroy_hooks_do_nothing(log):
     log.onOneSecondTimer()
     log._destroy()
     assert len(log) == 5

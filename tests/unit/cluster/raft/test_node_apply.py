@@ -1,4 +1,4 @@
-"""What a leader takes at once is bounded in bytes, not only in number."""
+"""Appends and apply batches are limited in bytes, and a batch ends at a membership change."""
 
 from __future__ import annotations
 
@@ -9,50 +9,50 @@ from statehouse_cluster.interfaces import Position
 from statehouse_cluster.raft.configuration import Change
 
 from tests.simulation.files import Crash
-from tests.simulation.stage import EngineStage
+from tests.simulation.scripted_cluster import RaftCluster
 
 VALUE = "v" * 1000
 
 
 @pytest.fixture
-def stage():
-    stage = EngineStage("ABC", batch_bytes=4000, segment_bytes=10**6)
-    for node in stage.nodes.values():
+def cluster():
+    cluster = RaftCluster("ABC", batch_bytes=4000, segment_bytes=10**6)
+    for node in cluster.nodes.values():
         node._bounds = replace(node._bounds, bytes_in_flight_max=5000, apply_bytes_max=3000)
-    stage.campaign("A")
-    stage.settle("ABC")
-    yield stage
-    stage.close()
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    yield cluster
+    cluster.close()
 
 
-def test_large_commands_wait_while_others_are_not_committed(stage):
-    leader = stage.nodes["A"]
+def test_large_commands_wait_while_others_are_not_committed(cluster):
+    leader = cluster.nodes["A"]
     before = leader.log.last_index
     for number in range(20):
-        stage.write("A", f"{VALUE}{number}")
-    stage.tick("A")
+        cluster.write("A", f"{VALUE}{number}")
+    cluster.tick("A")
     assert leader.log.last_index == before + 5
-    stage.settle("ABC", rounds=20)
-    assert len(stage.acked) == 20
+    cluster.settle("ABC", rounds=20)
+    assert len(cluster.acked) == 20
 
 
-def test_large_entries_are_applied_a_few_at_a_time(stage):
-    machine, sizes = stage.machines["B"], []
+def test_large_entries_are_applied_a_few_at_a_time(cluster):
+    machine, sizes = cluster.machines["B"], []
     apply = machine.apply
     machine.apply = lambda entries, *rest: sizes.append(len(entries)) or apply(entries, *rest)
     for number in range(20):
-        stage.write("A", f"{VALUE}{number}")
-    stage.settle("ABC", rounds=20)
+        cluster.write("A", f"{VALUE}{number}")
+    cluster.settle("ABC", rounds=20)
     assert sum(sizes) == 20
     assert max(sizes) == 3
 
 
-def test_membership_change_survives_a_crash_in_the_middle_of_an_apply(stage):
+def test_membership_change_survives_a_crash_in_the_middle_of_an_apply(cluster):
     """The store writes an entry that trims or erases in a batch of its own."""
-    stage.nodes["A"].change(Change.REMOVE, stage.member("B"), "remove B")
-    stage.write("A", "trims")
-    stage.write("A", "is lost in the crash")
-    machine = stage.machines["C"]
+    cluster.nodes["A"].change(Change.REMOVE, cluster.member("B"), "remove B")
+    cluster.write("A", "trims")
+    cluster.write("A", "is lost in the crash")
+    machine = cluster.machines["C"]
     apply = machine.apply
 
     def crash_after_the_first_entry(entries, position, configuration):
@@ -63,7 +63,7 @@ def test_membership_change_survives_a_crash_in_the_middle_of_an_apply(stage):
 
     machine.apply = crash_after_the_first_entry
     with pytest.raises(Crash):
-        stage.settle("AC")
-    stage.restart("C")
-    assert stage.data("C") == ["trims"]
-    assert stage.nodes["C"].configuration().names == {"A", "C"}
+        cluster.settle("AC")
+    cluster.restart("C")
+    assert cluster.data("C") == ["trims"]
+    assert cluster.nodes["C"].configuration().names == {"A", "C"}

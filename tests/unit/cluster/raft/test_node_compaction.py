@@ -1,4 +1,4 @@
-"""A leader keeps the log that its followers need, within a bound."""
+"""A leader keeps the log entries that its followers need, up to a limit."""
 
 from __future__ import annotations
 
@@ -8,214 +8,214 @@ from pathlib import Path
 import pytest
 from statehouse_cluster.interfaces import Position, SnapshotRejectedError
 
-from tests.simulation.stage import EngineStage
+from tests.simulation.scripted_cluster import RaftCluster
 
 RETAINED_BYTES = 2000
 
 
 @pytest.fixture
-def stage():
-    stage = EngineStage("ABC", batch_bytes=40)
-    bounds = replace(stage.nodes["A"]._bounds, journal_bytes_retained_max=RETAINED_BYTES)
-    stage.nodes["A"]._bounds = bounds
-    stage.campaign("A")
-    stage.settle("ABC")
-    yield stage
-    stage.close()
+def cluster():
+    cluster = RaftCluster("ABC", batch_bytes=40)
+    bounds = replace(cluster.nodes["A"]._bounds, journal_bytes_retained_max=RETAINED_BYTES)
+    cluster.nodes["A"]._bounds = bounds
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    yield cluster
+    cluster.close()
 
 
-def beat(stage: EngineStage, value: str) -> None:
-    """A heartbeat, in which clients write once and B follows."""
-    stage.wait(1.0)
-    stage.write("A", value)
-    stage.tick("A")
-    stage.deliver("A", "B")
-    stage.tick("B")
-    stage.deliver("B", "A")
-    stage.tick("A")
+def write_and_replicate(cluster: RaftCluster, value: str) -> None:
+    """Run one heartbeat interval, in which a client writes once and B replicates it."""
+    cluster.wait(1.0)
+    cluster.write("A", value)
+    cluster.tick("A")
+    cluster.deliver("A", "B")
+    cluster.tick("B")
+    cluster.deliver("B", "A")
+    cluster.tick("A")
 
 
-def narrow(stage: EngineStage, name: str) -> None:
-    """At most four messages are on their way to the node."""
-    links = stage.nodes["A"]._links
+def limit_window(cluster: RaftCluster, name: str) -> None:
+    """Limit the messages in flight to the node to four."""
+    links = cluster.nodes["A"]._links
     send = links.send
-    links.is_full = lambda to: to == name and len(stage.queues["A", name]) >= 4
+    links.is_full = lambda to: to == name and len(cluster.queues["A", name]) >= 4
     links.send = lambda to, message: not links.is_full(to) and send(to, message)
 
 
-def fall_behind(stage: EngineStage, name: str) -> None:
-    """The node is away until its entries are cut."""
-    stage.isolate(name)
-    last = stage.nodes[name].log.last_index
-    while stage.nodes["A"].log.first_index <= last:
-        beat(stage, "while it is away")
-    stage.snapshots[name].is_broken = True
-    stage.connect("A", name)
+def fall_behind(cluster: RaftCluster, name: str) -> None:
+    """Disconnect the node until the entries that it needs are compacted."""
+    cluster.isolate(name)
+    last = cluster.nodes[name].log.last_index
+    while cluster.nodes["A"].log.first_index <= last:
+        write_and_replicate(cluster, "while it is away")
+    cluster.snapshots[name].is_broken = True
+    cluster.connect("A", name)
 
 
-def test_a_follower_catches_up_under_steady_writes(stage):
-    """The copy takes longer than the journal is kept, and the snapshot is forgotten soon after."""
-    leader, follower = stage.nodes["A"], stage.nodes["C"]
-    narrow(stage, "C")
-    fall_behind(stage, "C")
+def test_a_follower_catches_up_under_steady_writes(cluster):
+    """The download outlasts log retention, and the snapshot is released soon afterwards."""
+    leader, follower = cluster.nodes["A"], cluster.nodes["C"]
+    limit_window(cluster, "C")
+    fall_behind(cluster, "C")
     copied_at, installed_at = None, []
     for number in range(400):
-        beat(stage, f"v{number:015}")
-        # It takes entries three times as fast as clients write them.
+        write_and_replicate(cluster, f"v{number:015}")
+        # The follower receives entries three times as fast as clients write them.
         last_index = follower.log.last_index
-        while stage.queues["A", "C"] and follower.log.last_index < last_index + 3:
-            stage.deliver("A", "C", 1)
-        stage.tick("C")
-        stage.deliver("C", "A")
+        while cluster.queues["A", "C"] and follower.log.last_index < last_index + 3:
+            cluster.deliver("A", "C", 1)
+        cluster.tick("C")
+        cluster.deliver("C", "A")
         if installed_at and number == installed_at[-1] + 5:
-            stage.snapshots["A"].outgoing = None
-        snapshots = stage.snapshots["C"]
+            cluster.snapshots["A"].outgoing = None
+        snapshots = cluster.snapshots["C"]
         if snapshots.incoming is None:
             continue
         copied_at = copied_at or number + 100
         if number == copied_at:
             offer, snapshots.incoming, copied_at = snapshots.incoming, None, None
             follower.install(Path(offer.snapshot_id), Position(*offer.position))
-            stage.queues["A", "C"].clear()
+            cluster.queues["A", "C"].clear()
             installed_at.append(number)
     assert leader.log.last_index - follower.log.last_index < 10
     assert len(installed_at) == 1
 
 
-def test_an_unsound_snapshot_changes_nothing_and_ends_no_node(stage):
-    follower, refusals = stage.nodes["C"], []
+def test_corrupt_snapshot_is_rejected_without_side_effects(cluster):
+    follower, rejections = cluster.nodes["C"], []
 
-    def refuse(directory: Path) -> None:
-        raise SnapshotRejectedError("the database is damaged")
+    def reject(directory: Path) -> None:
+        raise SnapshotRejectedError("the database is corrupt")
 
-    stage.machines["C"].install = refuse
-    stage.snapshots["C"].refuse = refusals.append
+    cluster.machines["C"].install = reject
+    cluster.snapshots["C"].refuse = rejections.append
     before = follower.applied_index(), follower.log.last_index
     assert not follower.install(Path("copy"), Position(1000, 1))
-    assert refusals == ["the database is damaged"]
+    assert rejections == ["the database is corrupt"]
     assert (follower.applied_index(), follower.log.last_index) == before
 
 
-def test_what_is_kept_for_a_follower_has_a_bound(stage):
-    leader = stage.nodes["A"]
+def test_log_kept_for_a_follower_is_bounded(cluster):
+    leader = cluster.nodes["A"]
     leader._bounds = replace(leader._bounds, journal_bytes_held_max=5 * RETAINED_BYTES)
-    fall_behind(stage, "C")
+    fall_behind(cluster, "C")
     largest = 0
     for number in range(400):
-        beat(stage, f"v{number:015}")
-        assert stage.snapshots["A"].pinned_index() is not None
+        write_and_replicate(cluster, f"v{number:015}")
+        assert cluster.snapshots["A"].pinned_index() is not None
         largest = max(largest, leader.log.journal.bytes_retained)
     assert 4 * RETAINED_BYTES < largest < 6 * RETAINED_BYTES
 
 
-def test_as_much_is_kept_as_the_state_that_a_follower_fetches(stage):
-    """Writers as fast as the copy would else cut the log under it, for ever."""
-    leader = stage.nodes["A"]
+def test_log_may_grow_to_the_size_of_the_snapshot_in_transfer(cluster):
+    """Otherwise, writes as fast as the download would keep the follower from catching up."""
+    leader = cluster.nodes["A"]
     leader._bounds = replace(leader._bounds, journal_bytes_held_max=5 * RETAINED_BYTES)
-    stage.snapshots["A"].outgoing_bytes = 10 * RETAINED_BYTES
-    fall_behind(stage, "C")
+    cluster.snapshots["A"].outgoing_bytes = 10 * RETAINED_BYTES
+    fall_behind(cluster, "C")
     largest = 0
     for number in range(800):
-        beat(stage, f"v{number:015}")
+        write_and_replicate(cluster, f"v{number:015}")
         largest = max(largest, leader.log.journal.bytes_retained)
     assert 9 * RETAINED_BYTES < largest < 11 * RETAINED_BYTES
 
 
-def test_what_was_kept_for_a_follower_goes_when_it_is_level_and_nobody_writes(stage):
-    leader = stage.nodes["A"]
-    fall_behind(stage, "C")
+def test_idle_leader_compacts_once_the_follower_has_caught_up(cluster):
+    leader = cluster.nodes["A"]
+    fall_behind(cluster, "C")
     for number in range(100):
-        beat(stage, f"v{number}")
+        write_and_replicate(cluster, f"v{number}")
     assert leader.log.journal.bytes_retained > 3 * RETAINED_BYTES
-    stage.snapshots["C"].is_broken = False
-    stage.settle("ABC", rounds=20)
-    stage.snapshots["A"].outgoing = None
-    stage.beat("A")
+    cluster.snapshots["C"].is_broken = False
+    cluster.settle("ABC", rounds=20)
+    cluster.snapshots["A"].outgoing = None
+    cluster.heartbeat("A")
     assert leader.log.journal.bytes_retained < RETAINED_BYTES
 
 
-def test_what_is_forgotten_stays_in_no_snapshot(stage):
-    leader = stage.nodes["A"]
-    fall_behind(stage, "C")
-    beat(stage, "v")
-    outdated = stage.snapshots["A"].outgoing
+def test_erasure_drops_the_existing_snapshot(cluster):
+    leader = cluster.nodes["A"]
+    fall_behind(cluster, "C")
+    write_and_replicate(cluster, "v")
+    outdated = cluster.snapshots["A"].outgoing
     assert outdated is not None
-    # It was made after the entry, and maybe before the files of the state were cleared.
+    # The snapshot is newer than the entry, but may predate the purge of the state's files.
     leader.erase_log(1)
-    beat(stage, "w")
-    assert stage.snapshots["A"].outgoing != outdated
+    write_and_replicate(cluster, "w")
+    assert cluster.snapshots["A"].outgoing != outdated
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-def test_forgetting_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(stage, stalls):
-    leader, snapshots = stage.nodes["A"], stage.snapshots["A"]
-    fall_behind(stage, "C")
-    beat(stage, "v")
+def test_erasure_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(cluster, stalls):
+    leader, snapshots = cluster.nodes["A"], cluster.snapshots["A"]
+    fall_behind(cluster, "C")
+    write_and_replicate(cluster, "v")
     offer = snapshots.outgoing
     for number in range(100):
-        snapshots.progress_at["C"] = stage.now
-        forgotten = leader.applied_index()
-        leader.erase_log(forgotten)
-        beat(stage, f"v{number}")
+        snapshots.progress_at["C"] = cluster.now
+        erased = leader.applied_index()
+        leader.erase_log(erased)
+        write_and_replicate(cluster, f"v{number}")
         assert snapshots.outgoing == offer
         assert leader.log.first_index <= offer.position.index
     if stalls:
         for _ in range(61):
-            beat(stage, "w")
+            write_and_replicate(cluster, "w")
     else:
-        stage.snapshots["C"].is_broken = False
-        stage.snapshots["C"].offered = lambda _, got: got == offer or pytest.fail("a second one")
-        stage.snapshots["C"].incoming = offer
-        stage.settle("ABC", rounds=20)
-        assert stage.data("C") == stage.data("A")
+        cluster.snapshots["C"].is_broken = False
+        cluster.snapshots["C"].offered = lambda _, got: got == offer or pytest.fail("a second one")
+        cluster.snapshots["C"].incoming = offer
+        cluster.settle("ABC", rounds=20)
+        assert cluster.data("C") == cluster.data("A")
     assert snapshots.outgoing != offer
-    assert leader.log.first_index > forgotten
+    assert leader.log.first_index > erased
 
 
-def test_forgetting_waits_for_a_lagging_follower_until_it_stalls(stage):
-    leader, follower = stage.nodes["A"], stage.nodes["C"]
+def test_erasure_waits_for_a_lagging_follower_until_it_stalls(cluster):
+    leader, follower = cluster.nodes["A"], cluster.nodes["C"]
     for number in range(100):
-        forgotten = leader.applied_index()
-        leader.erase_log(forgotten)
-        beat(stage, f"v{number}")
-        stage.deliver("A", "C", 1)
-        stage.tick("C")
-        stage.deliver("C", "A")
+        erased = leader.applied_index()
+        leader.erase_log(erased)
+        write_and_replicate(cluster, f"v{number}")
+        cluster.deliver("A", "C", 1)
+        cluster.tick("C")
+        cluster.deliver("C", "A")
         assert leader.log.first_index <= follower.log.last_index
-    assert leader.log.first_index <= forgotten
+    assert leader.log.first_index <= erased
     for _ in range(61):
-        beat(stage, "w")
+        write_and_replicate(cluster, "w")
         # It responds, but acknowledges nothing.
         follower._confirm_round("A", 0)
-        stage.deliver("C", "A")
-    assert leader.log.first_index > forgotten
+        cluster.deliver("C", "A")
+    assert leader.log.first_index > erased
 
 
-def test_nothing_is_kept_for_a_follower_that_never_answers(stage):
-    leader = stage.nodes["A"]
+def test_no_log_is_kept_for_an_unresponsive_follower(cluster):
+    leader = cluster.nodes["A"]
     for number in range(200):
-        beat(stage, f"v{number}")
-        stage.forget("A", "C")
+        write_and_replicate(cluster, f"v{number}")
+        cluster.drop("A", "C")
         assert leader.is_connected("C")
         assert leader.log.journal.bytes_retained < 2 * RETAINED_BYTES
 
 
-def test_what_is_kept_for_a_follower_leaves_room_on_the_disk(stage):
-    leader = stage.nodes["A"]
-    fall_behind(stage, "C")
-    stage.disks["A"].room_bytes = 12 * RETAINED_BYTES
+def test_log_kept_for_a_follower_leaves_free_disk_space(cluster):
+    leader = cluster.nodes["A"]
+    fall_behind(cluster, "C")
+    cluster.disks["A"].room_bytes = 12 * RETAINED_BYTES
     for number in range(200):
-        beat(stage, f"v{number:015}")
+        write_and_replicate(cluster, f"v{number:015}")
         assert leader.log.journal.bytes_retained < 4 * RETAINED_BYTES
 
 
-def test_a_leader_knows_how_wrong_the_clocks_of_its_followers_are(stage):
-    leader = stage.nodes["A"]
-    stage.nodes["B"].machine.now_us = lambda: 7_000_000
-    beat(stage, "v")
+def test_leader_reports_clock_skew(cluster):
+    leader = cluster.nodes["A"]
+    cluster.nodes["B"].machine.now_us = lambda: 7_000_000
+    write_and_replicate(cluster, "v")
     assert leader.clocks_ahead_s()["B"] == pytest.approx(7.0, abs=0.1)
-    # Its own clock jumps, and nobody has answered since.
+    # The leader's own clock jumps, and no follower has responded since.
     leader.machine.now_us = lambda: 60_000_000
     assert leader.clocks_ahead_s()["B"] == pytest.approx(-53.0, abs=0.1)
-    stage.wait(11.0)
+    cluster.wait(11.0)
     assert leader.clocks_ahead_s() == {}

@@ -1,4 +1,4 @@
-"""A leader is lost: how soon there is another one, when chance is kind and when it is not."""
+"""How quickly a new leader is elected, and that slow disks do not cause elections."""
 
 from __future__ import annotations
 
@@ -11,168 +11,168 @@ from statehouse_cluster.disk.segment import LONG_BYTES
 from statehouse_cluster.network.wire import decode
 from statehouse_cluster.settings import Timing
 
-from tests.simulation.stage import EngineStage
+from tests.simulation.scripted_cluster import RaftCluster
 
 TIMING = Timing()
 TICK_S = 0.01
 
 
 @pytest.fixture
-def stage():
-    """Of A, B and C, C led; it is gone, and A and B notice it in the same moment."""
-    stage = EngineStage("ABC")
-    stage.campaign("C")
-    stage.settle("ABC")
-    assert stage.leads("C")
-    stage.isolate("C")
-    stage.wait(TIMING.election_max_s)
+def cluster():
+    """The leader C is gone, and the election timers of A and B expire at the same time."""
+    cluster = RaftCluster("ABC")
+    cluster.campaign("C")
+    cluster.settle("ABC")
+    assert cluster.is_leader("C")
+    cluster.isolate("C")
+    cluster.wait(TIMING.election_max_s)
     for name in "AB":
-        stage.nodes[name]._random = Random(name)
-        stage.nodes[name]._SyncObj__raftElectionDeadline = stage.now
-    yield stage
-    stage.close()
+        cluster.nodes[name]._random = Random(name)
+        cluster.nodes[name]._SyncObj__raftElectionDeadline = cluster.now
+    yield cluster
+    cluster.close()
 
 
-def pass_time(stage):
-    """Everything takes one tick to arrive, so what both do in one tick crosses on the way."""
-    stage.wait(TICK_S)
+def pass_time(cluster):
+    """Run one tick. Messages take one tick to arrive, so those of A and B cross."""
+    cluster.wait(TICK_S)
     for name in "AB":
-        stage._round(name)
-    under_way = {pair: len(stage.queues[pair]) for pair in (("A", "B"), ("B", "A"))}
-    for pair, count in under_way.items():
-        stage.deliver(*pair, count)
+        cluster._step(name)
+    in_flight = {pair: len(cluster.queues[pair]) for pair in (("A", "B"), ("B", "A"))}
+    for pair, count in in_flight.items():
+        cluster.deliver(*pair, count)
 
 
-def terms(stage):
-    return {stage.nodes[name].term() for name in "AB"}
+def terms(cluster):
+    return {cluster.nodes[name].term() for name in "AB"}
 
 
-def leader_after_s(stage):
-    began_s = stage.now
-    while not (stage.leads("A") or stage.leads("B")):
-        assert stage.now < began_s + 10 * TIMING.election_max_s
-        pass_time(stage)
-    return stage.now - began_s
+def leader_after_s(cluster):
+    started_s = cluster.now
+    while not (cluster.is_leader("A") or cluster.is_leader("B")):
+        assert cluster.now < started_s + 10 * TIMING.election_max_s
+        pass_time(cluster)
+    return cluster.now - started_s
 
 
-def test_a_split_vote_does_not_cost_another_election_timeout(stage):
-    lost_in = terms(stage)
-    while terms(stage) == lost_in:
-        pass_time(stage)
-    assert not stage.leads("A")
-    assert not stage.leads("B")
-    assert leader_after_s(stage) < TIMING.election_min_s / 2
+def test_a_split_vote_does_not_cost_another_election_timeout(cluster):
+    initial_terms = terms(cluster)
+    while terms(cluster) == initial_terms:
+        pass_time(cluster)
+    assert not cluster.is_leader("A")
+    assert not cluster.is_leader("B")
+    assert leader_after_s(cluster) < TIMING.election_min_s / 2
 
 
-def test_a_candidate_waits_longer_each_time_and_never_longer_than_for_a_leader(stage):
-    candidate = stage.nodes["A"]
+def test_candidate_backs_off_up_to_the_election_timeout(cluster):
+    candidate = cluster.nodes["A"]
     waits_s = []
     for _ in range(12):
-        stage.campaign("A")
-        waits_s.append(candidate._SyncObj__raftElectionDeadline - stage.now)
+        cluster.campaign("A")
+        waits_s.append(candidate._SyncObj__raftElectionDeadline - cluster.now)
     assert waits_s[0] < waits_s[1] < waits_s[2]
     assert max(waits_s) <= TIMING.election_max_s
     assert waits_s[-1] >= TIMING.election_min_s
 
 
-def test_a_leader_that_is_heard_ends_a_candidates_haste(stage):
-    leader_after_s(stage)
-    stage.settle("AB")
-    follower = next(stage.nodes[name] for name in "AB" if not stage.leads(name))
+def test_hearing_from_a_leader_resets_the_backoff(cluster):
+    leader_after_s(cluster)
+    cluster.settle("AB")
+    follower = next(cluster.nodes[name] for name in "AB" if not cluster.is_leader(name))
     assert follower._SyncObj__generateRaftTimeout() >= TIMING.election_min_s
     assert follower._elections_without_leader == 0
 
 
-def test_a_follower_that_was_busy_reads_what_waits_before_it_campaigns():
-    """Its disk took seconds, and its leader's heartbeats wait in the socket."""
-    stage = EngineStage("ABC")
-    stage.campaign("A")
-    stage.settle("ABC")
-    stage.beat("A")
-    assert stage.queues["A", "B"]
-    follower = stage.nodes["B"]
-    follower._poller = SimpleNamespace(poll=lambda timeout_s: stage.deliver("A", "B"))
-    follower._SyncObj__raftElectionDeadline = stage.now + TIMING.election_max_s
-    stage.wait(10 * TIMING.election_max_s)
+def test_busy_follower_reads_pending_heartbeats_before_starting_an_election():
+    """Its disk blocked for seconds, and the leader's heartbeats are waiting in the socket."""
+    cluster = RaftCluster("ABC")
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    cluster.heartbeat("A")
+    assert cluster.queues["A", "B"]
+    follower = cluster.nodes["B"]
+    follower._poller = SimpleNamespace(poll=lambda timeout_s: cluster.deliver("A", "B"))
+    follower._SyncObj__raftElectionDeadline = cluster.now + TIMING.election_max_s
+    cluster.wait(10 * TIMING.election_max_s)
     follower.step(0.0)
-    sent = [decode(message)["type"] for message in stage.queues["B", "C"]]
-    stage.close()
+    sent = [decode(message)["type"] for message in cluster.queues["B", "C"]]
+    cluster.close()
     assert sent == []
     assert follower.leader_name() == "A"
 
 
 @pytest.fixture
-def led():
-    """Of A, B and C, led by A."""
-    stage = EngineStage("ABC", batch_bytes=4 * LONG_BYTES)
-    stage.campaign("A")
-    stage.settle("ABC")
-    yield stage
-    stage.close()
+def with_leader():
+    """A is the leader of B and C."""
+    cluster = RaftCluster("ABC", batch_bytes=4 * LONG_BYTES)
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    yield cluster
+    cluster.close()
 
 
-def write_long(stage, name, meanwhile):
-    """A round whose disk takes longer than an election; `meanwhile` runs before each poll."""
-    engine = stage.nodes[name]
+def write_long(cluster, name, meanwhile):
+    """Run a tick whose write outlasts an election timeout. `meanwhile` runs before each poll."""
+    engine = cluster.nodes[name]
 
-    def offload(work, attend):
-        ends_at, attends = stage.now + 1.7 * TIMING.election_min_s, True
-        while stage.now < ends_at:
-            stage.wait(TIMING.heartbeat_s)
-            if attends:
+    def offload(work, keep_alive):
+        ends_at, is_polling = cluster.now + 1.7 * TIMING.election_min_s, True
+        while cluster.now < ends_at:
+            cluster.wait(TIMING.heartbeat_s)
+            if is_polling:
                 meanwhile()
-                attends = attend()
+                is_polling = keep_alive()
         work()
 
     engine.log.journal.run_long = partial(engine._await_disk, offload)
     engine.step(0.0)
 
 
-def test_a_follower_hears_its_leader_while_its_disk_writes(led):
-    follower = led.nodes["B"]
-    led.write("A", "x" * LONG_BYTES)
-    led.tick("A")
-    while led.queues["A", "B"]:
-        follower.received("A", decode(led.queues["A", "B"].popleft()))
+def test_follower_handles_heartbeats_during_a_long_write(with_leader):
+    follower = with_leader.nodes["B"]
+    with_leader.write("A", "x" * LONG_BYTES)
+    with_leader.tick("A")
+    while with_leader.queues["A", "B"]:
+        follower.received("A", decode(with_leader.queues["A", "B"].popleft()))
 
     def hear():
-        led.tick("A")
-        while led.queues["A", "B"]:
-            follower._peek("A", decode(led.queues["A", "B"].popleft()))
+        with_leader.tick("A")
+        while with_leader.queues["A", "B"]:
+            follower._peek("A", decode(with_leader.queues["A", "B"].popleft()))
 
-    led.queues["B", "A"].clear()
-    write_long(led, "B", hear)
-    assert [decode(message)["type"] for message in led.queues["B", "C"]] == []
+    with_leader.queues["B", "A"].clear()
+    write_long(with_leader, "B", hear)
+    assert [decode(message)["type"] for message in with_leader.queues["B", "C"]] == []
     assert follower.has_live_leader()
-    # The leader hears it, too, and need not give up.
-    answers = [decode(message) for message in led.queues["B", "A"]]
-    assert [answer["success"] for answer in answers[:4]] == [False] * 4
+    # The leader gets responses too, so it does not step down.
+    responses = [decode(message) for message in with_leader.queues["B", "A"]]
+    assert [response["success"] for response in responses[:4]] == [False] * 4
 
 
-def test_a_leader_is_heard_while_its_disk_writes(led):
-    led.write("A", "x" * LONG_BYTES)
+def test_leader_sends_heartbeats_during_a_long_write(with_leader):
+    with_leader.write("A", "x" * LONG_BYTES)
     heard_at = []
 
     def hear():
-        if led.queues["A", "B"]:
-            heard_at.append(led.now)
-            led.queues["A", "B"].clear()
+        if with_leader.queues["A", "B"]:
+            heard_at.append(with_leader.now)
+            with_leader.queues["A", "B"].clear()
 
-    write_long(led, "A", hear)
+    write_long(with_leader, "A", hear)
     assert len(heard_at) >= 4
 
 
-def test_a_new_cluster_of_one_has_a_leader_at_once_and_after_a_restart_waits_for_others():
-    stage = EngineStage("A")
+def test_single_node_elects_itself_at_once_only_on_first_start():
+    cluster = RaftCluster("A")
     try:
-        stage._round("A")
-        assert stage.leads("A")
-        stage.restart("A")
-        stage.wait(TIMING.election_min_s * 0.9)
-        stage._round("A")
-        assert not stage.leads("A")
-        stage.wait(TIMING.election_max_s)
-        stage._round("A")
-        assert stage.leads("A")
+        cluster._step("A")
+        assert cluster.is_leader("A")
+        cluster.restart("A")
+        cluster.wait(TIMING.election_min_s * 0.9)
+        cluster._step("A")
+        assert not cluster.is_leader("A")
+        cluster.wait(TIMING.election_max_s)
+        cluster._step("A")
+        assert cluster.is_leader("A")
     finally:
-        stage.close()
+        cluster.close()

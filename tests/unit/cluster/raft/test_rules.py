@@ -1,4 +1,4 @@
-"""Each repair of a message, alone: numbers in, numbers out."""
+"""Unit tests of the pure Raft rules."""
 
 import pytest
 from hypothesis import given
@@ -8,7 +8,7 @@ from statehouse_cluster.raft.rules import AppendMatch, PreVote, VoteTally
 
 
 class Terms:
-    """A log that is only the terms of its entries, from `first_index` on."""
+    """A log that stores only the terms of its entries, starting at `first_index`."""
 
     def __init__(self, *terms, first_index=0):
         self.terms = terms
@@ -45,27 +45,27 @@ LOG = Terms(0, 1, 1, 2, 2)
     ids=[
         "a heartbeat at the end",
         "a new entry",
-        "all of it is here",
+        "all entries known",
         "an old message that ends early",
         "an old heartbeat",
         "the last one is new",
         "a conflict in the middle",
-        "a conflict at once",
+        "a conflict at the start",
     ],
 )
-def test_only_what_is_new_or_conflicts_is_kept(previous, term, sent, expected):
+def test_known_entries_are_skipped(previous, term, sent, expected):
     assert rules.match_append(LOG, previous, term, sent) == expected
 
 
 @pytest.mark.parametrize(
     ("previous", "term"), [(5, 2), (9, 3), (4, 3), (None, None)], ids=["gap", "far", "term", "none"]
 )
-def test_what_does_not_connect_is_not_verified(previous, term):
+def test_failed_consistency_check_verifies_nothing(previous, term):
     assert rules.match_append(LOG, previous, term, []).verified is None
 
 
-CUT = Terms(2, 2, 3, first_index=10)
-"""Entries 10 to 12; what is at or below 10 is committed."""
+COMPACTED = Terms(2, 2, 3, first_index=10)
+"""Entries 10 to 12. Everything up to 10 is committed."""
 
 
 @pytest.mark.parametrize(
@@ -79,37 +79,37 @@ CUT = Terms(2, 2, 3, first_index=10)
         (9, entries(10, 2, 4), AppendMatch(10, 1)),
     ],
 )
-def test_what_lies_below_the_base_needs_no_comparison(previous, sent, expected):
-    assert rules.match_append(CUT, previous, 1, sent) == expected
+def test_compacted_entries_need_no_comparison(previous, sent, expected):
+    assert rules.match_append(COMPACTED, previous, 1, sent) == expected
 
 
 terms = st.lists(st.integers(1, 4), max_size=8).map(sorted)
 
 
 @given(terms, terms, st.integers(0, 8), st.integers(0, 8))
-def test_following_the_verdict_makes_the_log_the_leaders(ours, theirs, previous, count):
-    """Raft's rule in its slow form: go on from a match, replace from the first conflict."""
+def test_match_append_agrees_with_the_paper(ours, theirs, previous, count):
+    """Compare with the rule of paper §5.3: keep what matches, replace from the first conflict."""
     log, leader = Terms(0, *ours), Terms(0, *theirs)
     previous = min(previous, leader.last_index)
     sent = [
         (b"x", index, leader.term_at(index))
         for index in range(previous + 1, min(previous + count, leader.last_index) + 1)
     ]
-    placed = rules.match_append(log, previous, leader.term_at(previous), sent)
-    connects = previous <= log.last_index and log.term_at(previous) == leader.term_at(previous)
-    assert (placed.verified is not None) == connects
-    if not connects:
+    match = rules.match_append(log, previous, leader.term_at(previous), sent)
+    is_consistent = previous <= log.last_index and log.term_at(previous) == leader.term_at(previous)
+    assert (match.verified is not None) == is_consistent
+    if not is_consistent:
         return
-    kept = sent[placed.known_count :]
-    assert placed.verified == previous + placed.known_count
-    for _, index, term in sent[: placed.known_count]:
+    new_entries = sent[match.known_count :]
+    assert match.verified == previous + match.known_count
+    for _, index, term in sent[: match.known_count]:
         assert log.term_at(index) == term
-    if kept:
-        _, index, term = kept[0]
+    if new_entries:
+        _, index, term = new_entries[0]
         assert index > log.last_index or log.term_at(index) != term
 
 
-def test_a_message_proves_a_commit_only_as_far_as_it_verified():
+def test_commit_index_is_capped_at_the_last_verified_entry():
     assert rules.cap_commit(9, 4) == 4
     assert rules.cap_commit(3, 4) == 3
 
@@ -132,7 +132,7 @@ def test_the_hint_never_asks_for_the_base():
     ("hint", "match", "expected"),
     [(5, 3, 5), (2, 3, 4), (30, 3, 10), (0, 3, 4), (0, 0, 1)],
 )
-def test_a_reset_stays_between_what_matches_and_the_end(hint, match, expected):
+def test_hint_is_clamped_between_match_index_and_log_end(hint, match, expected):
     assert rules.clamp_hint(hint, match, 9) == expected
 
 
@@ -143,19 +143,19 @@ def test_an_acknowledgement_counts_in_its_own_term_only():
     assert not rules.is_valid_ack(4, 4, is_leader=True, from_follower=False)
 
 
-def test_a_voter_counts_once_a_term():
-    box = VoteTally()
-    assert box.record(2, 2, "b", is_member=True)
-    assert not box.record(2, 2, "b", is_member=True)
-    assert box.record(2, 2, "c", is_member=True)
-    assert box.record(3, 3, "b", is_member=True)
+def test_voter_counts_once_per_term():
+    tally = VoteTally()
+    assert tally.record(2, 2, "b", is_member=True)
+    assert not tally.record(2, 2, "b", is_member=True)
+    assert tally.record(2, 2, "c", is_member=True)
+    assert tally.record(3, 3, "b", is_member=True)
 
 
-def test_a_vote_of_another_term_or_a_stranger_does_not_count():
-    box = VoteTally()
-    assert not box.record(1, 2, "b", is_member=True)
-    assert not box.record(2, 2, "b", is_member=False)
-    assert box.record(2, 2, "b", is_member=True)
+def test_vote_from_another_term_or_a_non_member_is_ignored():
+    tally = VoteTally()
+    assert not tally.record(1, 2, "b", is_member=True)
+    assert not tally.record(2, 2, "b", is_member=False)
+    assert tally.record(2, 2, "b", is_member=True)
 
 
 FIVE = frozenset("abcde")
@@ -167,7 +167,7 @@ def poll_for(term):
     return poll
 
 
-def test_a_campaign_needs_a_majority_of_the_members_with_oneself():
+def test_prevote_needs_a_quorum_including_the_candidate():
     poll = poll_for(7)
     poll.grant(7, "b")
     assert not poll.has_quorum(7, FIVE, "a")
@@ -177,12 +177,12 @@ def test_a_campaign_needs_a_majority_of_the_members_with_oneself():
 
 def test_a_prevote_counts_once_and_only_for_the_term_that_was_asked():
     poll = poll_for(7)
-    for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "stranger")]:
+    for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "unknown")]:
         poll.grant(term, voter)
     assert not poll.has_quorum(7, FIVE, "a")
 
 
-def test_a_new_term_forgets_the_old_answers():
+def test_new_term_discards_earlier_prevotes():
     poll = poll_for(7)
     poll.grant(7, "b")
     poll.grant(7, "c")
@@ -191,13 +191,13 @@ def test_a_new_term_forgets_the_old_answers():
     assert not poll.has_quorum(8, FIVE, "a")
 
 
-def test_one_who_is_alone_needs_nobody_and_one_who_is_no_member_gets_nothing():
+def test_single_voter_wins_prevote_and_non_member_does_not():
     assert PreVote().has_quorum(1, frozenset("a"), "a")
     assert not PreVote().has_quorum(1, frozenset("b"), "a")
     assert not PreVote().has_quorum(1, frozenset(), "a")
 
 
-def test_the_question_is_repeated_only_after_a_while():
+def test_prevote_is_retried_after_the_interval():
     poll = poll_for(7)
     assert not poll.should_request(7, now=0.05, retry_s=0.1)
     assert poll.should_request(7, now=0.11, retry_s=0.1)
@@ -212,7 +212,7 @@ def test_a_log_is_compared_by_term_then_by_length():
 
 
 @pytest.mark.parametrize(
-    ("message", "is_plausible"),
+    ("message", "is_valid"),
     [
         ({"type": "request_vote", "x_term": 9, "term": 9}, True),
         ({"type": "append_entries", "x_term": 5, "term": 5, "entries": entries(3, 4, 5)}, True),
@@ -221,11 +221,11 @@ def test_a_log_is_compared_by_term_then_by_length():
         ({"type": "x_snap_offer", "x_term": 5, "term": 5, "snap_term": 6}, False),
     ],
 )
-def test_a_leader_has_no_entries_of_later_terms(message, is_plausible):
-    assert (rules.message_error(message) == "") is is_plausible
+def test_a_leader_has_no_entries_of_later_terms(message, is_valid):
+    assert (rules.message_error(message) == "") is is_valid
 
 
-def test_the_highest_term_counts_wherever_a_message_names_it():
+def test_highest_term_considers_every_term_field():
     assert rules.highest_term({"x_term": 7}) == 7
     assert rules.highest_term({"x_term": 7, "term": 9}) == 9
     assert rules.highest_term({"x_term": 7, "next": 8}) == 8

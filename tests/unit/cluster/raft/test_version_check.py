@@ -1,4 +1,4 @@
-"""The pin refuses every pysyncobj but the audited one, and knows each private name in use."""
+"""Only the audited pysyncobj is accepted, and it behaves as RaftNode assumes."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from statehouse_cluster.raft import version_check
 
-ADAPTER = sorted(
+RAFT_SOURCES = sorted(
     set(Path(version_check.__file__).parent.glob("*.py")) - {Path(version_check.__file__)}
 )
 
@@ -19,8 +19,10 @@ def test_the_installed_library_is_the_audited_one():
     version_check.check()
 
 
-def test_every_private_name_the_adapter_uses_is_in_the_pin():
-    used = {name for path in ADAPTER for name in re.findall(r"_SyncObj__\w+", path.read_text())}
+def test_every_private_name_in_use_is_checked():
+    used = {
+        name for path in RAFT_SOURCES for name in re.findall(r"_SyncObj__\w+", path.read_text())
+    }
     listed = {
         name
         for name in version_check.METHODS | version_check.FIELDS
@@ -29,7 +31,7 @@ def test_every_private_name_the_adapter_uses_is_in_the_pin():
     assert used == listed
 
 
-def test_another_version_is_refused(monkeypatch):
+def test_another_version_is_rejected(monkeypatch):
     monkeypatch.setattr(version_check.version, "VERSION", "0.3.18")
     with pytest.raises(
         version_check.LibraryVersionError,
@@ -38,7 +40,7 @@ def test_another_version_is_refused(monkeypatch):
         version_check.check()
 
 
-def test_a_changed_file_is_refused(monkeypatch):
+def test_changed_file_is_rejected(monkeypatch):
     monkeypatch.setitem(version_check.FILES, "node.py", "0" * 64)
     with pytest.raises(
         version_check.LibraryVersionError, match=r"node\.py differs from the audited file"
@@ -46,20 +48,20 @@ def test_a_changed_file_is_refused(monkeypatch):
         version_check.check()
 
 
-def test_a_missing_method_is_refused(monkeypatch):
+def test_missing_method_is_rejected(monkeypatch):
     monkeypatch.delattr(SyncObj, "_SyncObj__sendNextNodeIdx")
     with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__sendNextNodeIdx"):
         version_check.check()
 
 
-def test_a_missing_field_is_refused(monkeypatch):
+def test_missing_field_is_rejected(monkeypatch):
     monkeypatch.setattr(version_check, "FIELDS", version_check.FIELDS | {"_SyncObj__noSuchField"})
     with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__noSuchField"):
         version_check.check()
 
 
-class Recorder(Transport):
-    """A transport that keeps what is sent, by type."""
+class RecordingTransport(Transport):
+    """A transport that records the last message of each type."""
 
     ready = True
 
@@ -72,8 +74,8 @@ class Recorder(Transport):
         return True
 
 
-class Told(SyncObj):
-    """Notes which of its overrides the library really calls, and in which order."""
+class RecordingNode(SyncObj):
+    """Records which of its overrides the library calls, in order."""
 
     def __init__(self, transport):
         self.called = []
@@ -95,20 +97,20 @@ class Told(SyncObj):
 
 @pytest.fixture
 def stock():
-    transport = Recorder()
-    node = Told(transport)
+    transport = RecordingTransport()
+    node = RecordingNode(transport)
     yield node, transport
     node.destroy()
 
 
-def lead(node, transport):
+def elect(node, transport):
     node._SyncObj__raftElectionDeadline = 0
     node.doTick()
     transport._onMessageReceived(Node("b"), {"type": "response_vote", "term": 1})
     transport._onNodeConnected(Node("b"))
 
 
-def test_the_library_asks_the_gate_last_and_only_after_its_deadline(stock):
+def test_library_calls_the_election_hook_only_after_its_deadline(stock):
     node, _ = stock
     node._SyncObj__raftElectionDeadline = float("inf")
     node.doTick()
@@ -118,9 +120,9 @@ def test_the_library_asks_the_gate_last_and_only_after_its_deadline(stock):
     assert node.called == ["connectedToAnyone"]
 
 
-def test_messages_have_the_keys_the_adapter_reads(stock):
+def test_library_messages_have_the_expected_keys(stock):
     node, transport = stock
-    lead(node, transport)
+    elect(node, transport)
     assert set(transport.sent["request_vote"]) == {
         "type",
         "term",
@@ -138,14 +140,14 @@ def test_messages_have_the_keys_the_adapter_reads(stock):
 
 def test_an_entry_is_payload_index_term_and_a_leader_begins_with_a_no_op(stock):
     node, transport = stock
-    lead(node, transport)
+    elect(node, transport)
     assert "onBecomeLeader" in node.called
     payload, index, term = node._SyncObj__raftLog[-1]
     assert (payload, index, term) == (b"\x01", 2, 1)
 
 
 def test_the_constructor_takes_term_vote_and_commit_from_an_injected_journal():
-    class Kept(MemoryJournal):
+    class StoredJournal(MemoryJournal):
         def getCurrentTerm(self):
             return 7
 
@@ -156,13 +158,15 @@ def test_the_constructor_takes_term_vote_and_commit_from_an_injected_journal():
             return 5
 
     class Injected(SyncObj):
-        _SyncObj__raftLog = property(lambda self: self.kept, lambda self, value: None)
+        _SyncObj__raftLog = property(lambda self: self.stored, lambda self, value: None)
 
         def __init__(self):
-            self.kept = Kept()
-            self.kept.add(b"\x01", 1, 0)
+            self.stored = StoredJournal()
+            self.stored.add(b"\x01", 1, 0)
             conf = SyncObjConf(autoTick=False)
-            super().__init__(Node("a"), [], conf=conf, nodeClass=Node, transport=Recorder())
+            super().__init__(
+                Node("a"), [], conf=conf, nodeClass=Node, transport=RecordingTransport()
+            )
 
     node = Injected()
     assert node._SyncObj__raftCurrentTerm == 7

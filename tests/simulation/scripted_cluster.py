@@ -1,16 +1,17 @@
-"""A stage for scripts: every tick, delivery and broken link is the script's own choice.
+"""Clusters in which a script controls every tick, message delivery and disconnection.
 
-The same script can be played by the library as it comes (stock_stage.py) and by the adapter
-(`EngineStage`). Links are FIFO and lose nothing unless the script says so; an election begins when
-the script wants one, which Raft allows at any time.
+The same script can run against unmodified pysyncobj (stock_cluster.py) and against RaftNode
+(`RaftCluster`). Links are FIFO and lose messages only on request. Elections start when the script
+asks for one, which Raft allows at any time.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Iterable
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk.journal import Journal
@@ -25,15 +26,12 @@ from tests.simulation.checker import Checker
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.list_machine import ListMachine, commands_of
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 NEVER = float("inf")
 NO_FALLBACK_S = 1e6
 
 
-class Stage:
-    """What both kinds of stages share: the clock, the wires and the words of scripts."""
+class ScriptedCluster:
+    """The clock, the message queues and the script commands that both implementations share."""
 
     def __init__(self, names: str, *, batch_bytes: int = 65536, chunk_bytes: int = 65536) -> None:
         self.now = 1000.0
@@ -53,7 +51,7 @@ class Stage:
     def close(self) -> None:
         library.monotonicTime = self._original
 
-    # -- The words of scripts
+    # -- Script commands
 
     def connect(self, a: str, b: str) -> None:
         for pair in ((a, b), (b, a)):
@@ -67,8 +65,8 @@ class Stage:
                 if a < b:
                     self.connect(a, b)
 
-    def cut(self, a: str, b: str) -> None:
-        """The connection is reset; what was under way is lost, both ends know."""
+    def disconnect(self, a: str, b: str) -> None:
+        """Reset the connection. Messages in flight are lost, and both ends notice."""
         for pair in ((a, b), (b, a)):
             self.queues[pair].clear()
             if pair in self.links:
@@ -78,24 +76,24 @@ class Stage:
     def isolate(self, name: str) -> None:
         for other in self.nodes:
             if other != name:
-                self.cut(name, other)
+                self.disconnect(name, other)
 
-    def double(self, a: str, b: str) -> None:
-        """All that is under way from a to b will arrive twice."""
+    def duplicate(self, a: str, b: str) -> None:
+        """Duplicate the messages in flight from a to b."""
         self.queues[a, b].extend(list(self.queues[a, b]))
 
-    def forget(self, a: str, b: str) -> None:
-        """What is under way from a to b is lost."""
+    def drop(self, a: str, b: str) -> None:
+        """Drop the messages in flight from a to b."""
         self.queues[a, b].clear()
 
     def deliver(self, a: str, b: str, count: int | None = None) -> None:
-        """Hands over the next messages, or all that are under way now."""
+        """Deliver the next `count` messages from a to b, or all that are in flight."""
         queue = self.queues[a, b]
         for _ in range(len(queue) if count is None else min(count, len(queue))):
             self.receive(b, a, queue.popleft())
 
     def settle(self, names: str, rounds: int = 6) -> None:
-        """Time passes and everything arrives, among these nodes."""
+        """Advance time and deliver all messages among these nodes, repeatedly."""
         for _ in range(rounds):
             self.wait(0.2)
             for name in names:
@@ -110,22 +108,22 @@ class Stage:
     def wait(self, seconds: float) -> None:
         self.now += seconds
 
-    def beat(self, name: str) -> None:
-        """Time for one heartbeat passes, and the node sends it."""
+    def heartbeat(self, name: str) -> None:
+        """Advance time by one heartbeat, and tick the node."""
         self.wait(0.2)
         self.tick(name)
 
     def lost(self, *names: str) -> list[str]:
-        """The acknowledged writes that one of the nodes does not have."""
+        """Return the acknowledged writes that any of these nodes lacks."""
         return sorted(v for v in self.acked if any(v not in self.data(name) for name in names))
 
-    def sends(self, a: str, b: str, message: Any) -> bool:
+    def send(self, a: str, b: str, message: Any) -> bool:
         if (a, b) not in self.links:
             return False
         self.queues[a, b].append(message)
         return True
 
-    # -- What the two kinds do differently
+    # -- Implemented by subclasses
 
     def make(self, name: str, names: str) -> Any:
         raise NotImplementedError
@@ -152,7 +150,7 @@ class Stage:
         raise NotImplementedError
 
     def join(self, name: str, others: str, leader: str) -> None:
-        """A new node, and the order to the leader to add it."""
+        """Create a node, and ask the leader to add it."""
         raise NotImplementedError
 
     def restart(self, name: str) -> None:
@@ -161,17 +159,17 @@ class Stage:
     def data(self, name: str) -> list[str]:
         raise NotImplementedError
 
-    def leads(self, name: str) -> bool:
+    def is_leader(self, name: str) -> bool:
         return bool(self.nodes[name]._SyncObj__raftState == 2)
 
 
-class _EngineLinks:
-    def __init__(self, stage: Stage, name: str) -> None:
-        self.stage = stage
+class _ScriptedLinks:
+    def __init__(self, cluster: ScriptedCluster, name: str) -> None:
+        self.cluster = cluster
         self.name = name
 
     def send(self, name: str, message: dict[str, Any]) -> bool:
-        return self.stage.sends(self.name, name, encode(message))
+        return self.cluster.send(self.name, name, encode(message))
 
     def is_full(self, name: str) -> bool:
         return False
@@ -187,8 +185,8 @@ class _EngineLinks:
     held_bytes = 0
 
 
-class _EngineSnapshots:
-    """Snapshots that arrive with the next tick, unless the script broke the way for them."""
+class _ScriptedSnapshots:
+    """Snapshots that arrive with the next tick, unless the script sets `is_broken`."""
 
     def __init__(self, machine: ListMachine) -> None:
         self.machine = machine
@@ -197,7 +195,7 @@ class _EngineSnapshots:
         self.outgoing: Offer | None = None
         self.outgoing_bytes = 0
         self.progress_at: dict[str, float] = {}
-        """When followers got further in the outgoing snapshot; set by the script."""
+        """When each follower last made progress with the snapshot; set by the script."""
 
     def offer_for(self, name: str, least: int) -> Offer | None:
         if self.outgoing is None or self.outgoing.position.index < least:
@@ -227,8 +225,8 @@ class _NullPoller:
     def poll(self, timeout_s: float) -> None: ...
 
 
-class EngineStage(Stage):
-    """Played by the adapter, over the real journal; a broken promise is raised by the checker."""
+class RaftCluster(ScriptedCluster):
+    """A cluster of RaftNodes on the real journal. The checker raises any safety violation."""
 
     def __init__(
         self, names: str, *, apply_entries_max: int = 64, segment_bytes: int = 100, **sizes: int
@@ -236,38 +234,38 @@ class EngineStage(Stage):
         self.checker = Checker(commands_of)
         self.apply_entries_max = apply_entries_max
         self.segment_bytes = segment_bytes
-        self.shelf: dict[Path, Any] = {}
+        self.checkpoints: dict[Path, Any] = {}
         self.disks: dict[str, SimulatedFiles] = {}
         self.machines: dict[str, ListMachine] = {}
-        self.snapshots: dict[str, _EngineSnapshots] = {}
+        self.snapshots: dict[str, _ScriptedSnapshots] = {}
         self.uuids: dict[str, str] = {}
-        """Of nodes that got another disk."""
+        """The UUIDs of nodes whose disk was exchanged."""
         self.former: dict[str, tuple[SimulatedFiles, ListMachine, str]] = {}
-        """What a node's machine had before `exchange_disks`."""
-        self.founding = Configuration(tuple(self.member(name) for name in names))
+        """What each node had before `exchange_disks`."""
+        self.initial_configuration = Configuration(tuple(self.member(name) for name in names))
         super().__init__(names, **sizes)
 
     def make(self, name: str, names: str) -> RaftNode:
         disk = self.disks.setdefault(name, SimulatedFiles())
-        machine = self.machines.get(name) or ListMachine(name, self.checker, self.shelf)
+        machine = self.machines.get(name) or ListMachine(name, self.checker, self.checkpoints)
         self.machines[name] = machine
-        self.snapshots[name] = _EngineSnapshots(machine)
-        is_founder = self.member(name) in self.founding.members
-        founding = self.founding if is_founder else Configuration()
+        self.snapshots[name] = _ScriptedSnapshots(machine)
+        is_initial_member = self.member(name) in self.initial_configuration.members
+        initial_configuration = self.initial_configuration if is_initial_member else Configuration()
         journal = Journal.open(
             Path("/disk/journal"),
             disk,
             segment_bytes=self.segment_bytes,
             report=lambda line: None,
         )
-        bootstrap(journal, machine, founding)
+        bootstrap(journal, machine, initial_configuration)
         return RaftNode(
             name=name,
             uuid=self.member(name).uuid,
             journal=journal,
             machine=machine,
-            initial_configuration=founding,
-            links=_EngineLinks(self, name),
+            initial_configuration=initial_configuration,
+            links=_ScriptedLinks(self, name),
             poller=_NullPoller(),
             snapshots=self.snapshots[name],
             timing=Timing(leader_fallback_s=NO_FALLBACK_S),
@@ -289,19 +287,19 @@ class EngineStage(Stage):
         engine = self.nodes[name]
         engine.accept_peer(self.member(sender))
         engine.received(sender, decode(message))
-        # As at the end of each round.
+        # As at the end of a tick.
         engine.log.flush()
         engine._transport.release(engine.term())
 
     def tick(self, name: str) -> None:
         self.nodes[name]._SyncObj__raftElectionDeadline = NEVER
-        self._round(name)
+        self._step(name)
 
     def campaign(self, name: str) -> None:
         engine = self.nodes[name]
         engine._transfer_term = engine.term() + 1
         engine._SyncObj__raftElectionDeadline = -NEVER
-        self._round(name)
+        self._step(name)
 
     def write(self, name: str, value: str) -> None:
         self.nodes[name].propose_all([(value.encode(), value)])
@@ -310,7 +308,7 @@ class EngineStage(Stage):
         self.nodes[name].read([ticket])
 
     def checkpoint(self, name: str) -> None:
-        """Makes the snapshot that it will offer, as of now."""
+        """Create the snapshot that the node will offer, from its current state."""
         self.snapshots[name].offer_for("", 0)
 
     def compact(self, name: str) -> None:
@@ -329,23 +327,23 @@ class EngineStage(Stage):
         self.nodes[name] = self.make(name, "")
 
     def exchange_disks(self, name: str) -> None:
-        """The node starts with the disk that its machine had before, or with an empty one."""
+        """Restart the node with its previous disk, or with an empty one."""
         self.isolate(name)
-        mine = self.disks.pop(name), self.machines.pop(name), self.member(name).uuid
+        current = self.disks.pop(name), self.machines.pop(name), self.member(name).uuid
         self.uuids[name] = f"uuid of another {name}"
         if name in self.former:
             self.disks[name], self.machines[name], self.uuids[name] = self.former[name]
-        self.former[name] = mine
+        self.former[name] = current
         self.nodes[name] = self.make(name, "")
 
     def member(self, name: str) -> Member:
-        """The node as others know it."""
+        """Return the node as a cluster member."""
         return Member(name, self.uuids.get(name, f"uuid of {name}"), f"{name}:1", f"{name}:2")
 
     def data(self, name: str) -> list[str]:
         return [command.decode() for command in self.machines[name].commands]
 
-    def _round(self, name: str) -> None:
+    def _step(self, name: str) -> None:
         engine, snapshots = self.nodes[name], self.snapshots[name]
         engine.step(0.0)
         if snapshots.incoming is not None and not snapshots.is_broken:

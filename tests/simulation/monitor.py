@@ -1,24 +1,22 @@
-"""Shows the checker the messages of one simulated node, and where each round left it."""
+"""Reports one simulated node's messages, and its state after each tick, to the checker."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from statehouse_cluster.raft.node import RaftNode
 
 from tests.simulation.checker import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
-
-    from statehouse_cluster.raft.node import RaftNode
-
     from tests.simulation.links import Link
     from tests.simulation.node import SimulatedNode
     from tests.simulation.world import World
 
 
-class Watch:
-    """Raises Violation for what a sound node never does."""
+class NodeMonitor:
+    """Raises Violation for anything that a correct node never does."""
 
     def __init__(self, world: World, node: SimulatedNode) -> None:
         self._world = world
@@ -26,16 +24,14 @@ class Watch:
         self._checked: tuple[int, object] = (-1, None)
 
     def accepted_by(self, peer: SimulatedNode) -> None:
-        """A copy of a disk must never speak for its member, nor one that nobody added."""
+        """Check that no peer accepts a copied disk, or a node that was never added."""
         if self._node.uuid not in self._world.added_uuids:
-            raise Violation(
-                f"{peer.label} takes the disk of {self._node.label}, which nobody added"
-            )
-        if peer.uuid in self._node.disk.refused_by:
-            raise Violation(f"{peer.label} takes a copy of the disk of {self._node.name} for it")
+            raise Violation(f"{peer.label} accepted {self._node.label}, which was never added")
+        if peer.uuid in self._node.disk.detected_by:
+            raise Violation(f"{peer.label} accepted a copy of {self._node.name}'s disk")
 
     def sending(self, link: Link, message: Mapping[str, Any]) -> None:
-        """An acknowledgement must be on the disk when it leaves; a vote is given once."""
+        """Check an outgoing message: one vote per term, and no acknowledgement before a sync."""
         kind, checker, disk = message["type"], self._world.checker, self._node.disk_id
         if kind == "request_vote":
             checker.voted(disk, message["term"], self._node.name)
@@ -46,7 +42,7 @@ class Watch:
         self._world.kinds_sent[kind] += 1
 
     def _acknowledging(self, leader: SimulatedNode, index: int) -> None:
-        """Up to the acknowledged entry this log is on the disk, and is the leader's."""
+        """Check that the log is durable and matches the leader's up to the acknowledged entry."""
         journal, engine = self._node.parts.journal, self._node.engine
         if journal.dirty or index > journal.last_index:
             raise Violation(f"{self._node.label} acknowledges entry {index} before it is synced")
@@ -58,20 +54,20 @@ class Watch:
         if index >= ours.first_index and not theirs.contains(index, ours.term_at(index)):
             raise Violation(
                 f"{self._node.label} acknowledges entry {index} of term {ours.term_at(index)} to "
-                f"{leader.label}, whose log has another one there, or none"
+                f"{leader.label}, whose log has a different entry there, or none"
             )
 
     def deliver(
-        self, name: str, message: dict[str, Any], take: Callable[[str, dict[str, Any]], None]
+        self, name: str, message: dict[str, Any], handler: Callable[[str, dict[str, Any]], None]
     ) -> None:
-        """Hands a message over and notes what it met."""
-        self._note(message)
+        """Deliver a message and update the coverage counters."""
+        self._record_coverage(message)
         granted = self._world.kinds_sent["x_prevote_ok"]
-        take(name, message)
+        handler(name, message)
         if message["type"] == "x_prevote" and granted == self._world.kinds_sent["x_prevote_ok"]:
-            self._world.mark("prevote refused")
+            self._world.mark("prevote denied")
 
-    def _note(self, message: Mapping[str, Any]) -> None:
+    def _record_coverage(self, message: Mapping[str, Any]) -> None:
         engine = self._node.parts.engine
         kind, stale, mark = message["type"], message["x_term"] < engine.term(), self._world.mark
         if kind == "next_node_idx" and stale and engine.is_leader():
@@ -79,23 +75,23 @@ class Watch:
         elif kind == "append_entries" and stale:
             mark("append of an earlier term rejected")
         elif kind == "x_timeout_now":
-            mark("transfer ordered")
+            mark("transfer requested")
         elif kind == "x_snap_offer":
             mark("snapshot offered")
 
-    def round_ended(self, engine: RaftNode) -> None:
-        """Who leads, with what configuration, and whether a removed node may think so."""
+    def after_tick(self, engine: RaftNode) -> None:
+        """Check leadership, configuration, feature level and removal."""
         checker, label = self._world.checker, self._node.label
         applied = engine.applied_index()
         if applied > checker.furthest[0]:
             checker.furthest = applied, engine.log.term_at(applied), engine.term()
-        if engine.is_leader() and checker.leads(label, engine.term(), engine.log):
+        if engine.is_leader() and checker.elected(label, engine.term(), engine.log):
             self._world.elected(self._node)
         configuration = engine.applied_configuration()
         if self._checked != (applied, configuration):
             self._checked = applied, configuration
             if configuration.members:
                 checker.configured(label, applied, configuration)
-        checker.knows(label, self._node.level, engine.configuration().level)
+        checker.supports(label, self._node.level, engine.configuration().level)
         if engine.removed:
             checker.removed(label, self._node.uuid)

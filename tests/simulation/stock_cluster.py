@@ -1,29 +1,27 @@
-"""A stage on which the library plays as it comes, without the adapter."""
+"""A scripted cluster of unmodified pysyncobj nodes."""
 
 from __future__ import annotations
 
 import copy
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tests.simulation.stage import NEVER, NO_FALLBACK_S, Stage
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tests.simulation.scripted_cluster import NEVER, NO_FALLBACK_S, ScriptedCluster
 
 
 class _StockTransport(Transport):
-    def __init__(self, stage: Stage, name: str) -> None:
+    def __init__(self, cluster: ScriptedCluster, name: str) -> None:
         super().__init__(None, None, None)
-        self.stage = stage
+        self.cluster = cluster
         self.name = name
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        # Entries are immutable; the lists around them are the sender's own.
-        return self.stage.sends(self.name, node.id, copy.copy(message))
+        # A shallow copy is enough: entries are immutable.
+        return self.cluster.send(self.name, node.id, copy.copy(message))
 
     def addNode(self, node: Node) -> None: ...
 
@@ -31,9 +29,9 @@ class _StockTransport(Transport):
 
 
 class StockNode(SyncObj):
-    """The library as it comes, over a list."""
+    """An unmodified pysyncobj node that replicates a list."""
 
-    def __init__(self, stage: Stage, name: str, others: str, **settings: Any) -> None:
+    def __init__(self, cluster: ScriptedCluster, name: str, others: str, **settings: Any) -> None:
         conf = SyncObjConf(
             autoTick=False,
             useFork=False,
@@ -41,11 +39,11 @@ class StockNode(SyncObj):
             leaderFallbackTimeout=NO_FALLBACK_S,
             logCompactionMinEntries=10**9,
             logCompactionMinTime=10**9,
-            appendEntriesBatchSizeBytes=stage.batch_bytes,
-            logCompactionBatchSize=stage.chunk_bytes,
+            appendEntriesBatchSizeBytes=cluster.batch_bytes,
+            logCompactionBatchSize=cluster.chunk_bytes,
             **settings,
         )
-        self.wire = _StockTransport(stage, name)
+        self.wire = _StockTransport(cluster, name)
         super().__init__(
             Node(name),
             [Node(other) for other in others if other != name],
@@ -61,19 +59,19 @@ class StockNode(SyncObj):
         return value
 
 
-class StockStage(Stage):
-    """Played by the library as it comes; with `folder` it keeps journals and dumps there."""
+class StockCluster(ScriptedCluster):
+    """A cluster of unmodified nodes. With `directory`, they store journals and dumps there."""
 
-    def __init__(self, names: str, *, folder: Path | None = None, **sizes: int) -> None:
-        self.folder = folder
+    def __init__(self, names: str, *, directory: Path | None = None, **sizes: int) -> None:
+        self.directory = directory
         super().__init__(names, **sizes)
 
     def make(self, name: str, names: str) -> StockNode:
         settings = {}
-        if self.folder is not None:
+        if self.directory is not None:
             settings = {
-                "journalFile": str(self.folder / f"{name}.journal"),
-                "fullDumpFile": str(self.folder / f"{name}.dump"),
+                "journalFile": str(self.directory / f"{name}.journal"),
+                "fullDumpFile": str(self.directory / f"{name}.dump"),
             }
         node = StockNode(self, name, names, **settings)
         node._SyncObj__raftElectionDeadline = NEVER
@@ -102,11 +100,11 @@ class StockStage(Stage):
         self.nodes[name].doTick()
 
     def write(self, name: str, value: str) -> None:
-        def ended(_: object, error: int) -> None:
+        def on_done(_: object, error: int) -> None:
             if error == 0:
                 self.acked.add(value)
 
-        self.nodes[name].put(value, callback=ended)
+        self.nodes[name].put(value, callback=on_done)
 
     def compact(self, name: str) -> None:
         self.nodes[name].forceLogCompaction()

@@ -1,7 +1,7 @@
-"""The end of a run: nothing fails any more, and the cluster has to show that it is one.
+"""The end of a run: all faults stop, and the cluster must recover.
 
-It elects a leader in time, its nodes become equal, every request is answered, users of the SDK get
-through; then the whole history is held against the log, as tests/checkers does it.
+It must elect a leader in time, converge, respond to every request, and serve all SDK users. Then
+the whole history is checked against the log with tests/checkers.
 """
 
 from __future__ import annotations
@@ -12,76 +12,76 @@ from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.raft.configuration import Change
+from statehouse_cluster.raft.node import RaftNode
 
 from tests.checkers import order
-from tests.checkers.history import OK, validate
+from tests.checkers.history import OK, Commit, Get, validate
 from tests.helpers.chain import check_chain
 from tests.simulation import restores
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import commits_of_others, events_of
-from tests.simulation.holders import Judge
+from tests.simulation.holders import LeaseChecker
 from tests.simulation.node import LATEST_LEVEL
 from tests.simulation.stores import MemoryStore
 
 if TYPE_CHECKING:
-    from statehouse_cluster.raft.node import RaftNode
-
-    from tests.checkers.history import Commit, Get
     from tests.simulation.clients import Request
     from tests.simulation.node import SimulatedNode
     from tests.simulation.users import User
     from tests.simulation.world import World
 
+
 _SETTLE_S = 60.0
 """A healed cluster must have converged by then."""
 _ELECTIONS = 10
-"""So many election time-outs after it was healed, a cluster has a leader."""
-_ADDRESSED_S = 5.0
-"""Until then all nodes have started and found each other again: a node may be paused, a connection
-be dialed in vain, or be held for alive though its other end is not."""
+"""A healed cluster must have a leader within this many election timeouts."""
+_RECONNECT_S = 5.0
+"""The time allowed for all nodes to start and reconnect.
+
+A node may still be paused, a dial may fail, or a connection may be half-open.
+"""
 _USERS_S = 120.0
-"""All users of a healed cluster have got through by then."""
+"""All users of a healed cluster must have succeeded by then."""
 _USER_TRIES = 4
-"""A disk that fails late may end the leader, and a clock that jumped may have made the cluster
-forget the client: then a call fails, and the next ones do not."""
+"""A pending disk fault or an earlier clock jump may still fail a call, but not its retries."""
 _TRIES_MAX = 10
-_LEVEL_ENTRIES = 20
-_TIDY_S = 60.0
-"""A slow fetch has ended by then, and nobody needs the snapshot any more."""
+_LAG_ENTRIES_MAX = 20
+_CLEANUP_S = 60.0
+"""By then even a slow download has finished, and no snapshot is needed any more."""
 
 
-class Settling:
-    """The second part of one run."""
+class Convergence:
+    """The second phase of a run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._is_writing = False
 
     def settle(self) -> None:
-        """Raises Violation for whatever a healed cluster must not fail to do."""
+        """Heal the cluster, and raise Violation unless it recovers completely."""
         world = self._world
         world.is_healed = True
         world.network.heal()
         for node in list(world.nodes.values()):
             node.heal()
-        patience_s = _ADDRESSED_S + _ELECTIONS * world.options.timing.election_max_s
-        if not world.run_until(world.now + patience_s, lambda: self._ready_leader() is not None):
-            raise Violation(f"nobody leads after {patience_s} s: {self._picture()}")
+        timeout_s = _RECONNECT_S + _ELECTIONS * world.options.timing.election_max_s
+        if not world.run_until(world.now + timeout_s, lambda: self._ready_leader() is not None):
+            raise Violation(f"no leader after {timeout_s} s: {self._describe_nodes()}")
         self._remove_lost_members()
-        self._must_catch_up_beside_writes()
+        self._check_catch_up_during_writes()
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
-            raise Violation(f"the healed cluster did not converge: {self._picture()}")
-        self._serves()
+            raise Violation(f"the healed cluster did not converge: {self._describe_nodes()}")
+        self._check_serving()
         world.run_until(world.now + _USERS_S, lambda: not world.users.busy)
-        self._users_get_through()
+        self._check_users_succeed()
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
             left = Counter(request.kind for request in world.clients.open)
-            raise Violation(f"requests were not answered: {dict(left)}; {self._picture()}")
-        self._compare()
-        self._must_have_tidied_up()
+            raise Violation(f"requests got no response: {dict(left)}; {self._describe_nodes()}")
+        self._check_final_state()
+        self._check_cleanup()
 
-    def _must_catch_up_beside_writes(self) -> None:
-        """Each follower gets level though nobody stops writing for it."""
+    def _check_catch_up_during_writes(self) -> None:
+        """Check that every follower catches up while writes continue."""
         world = self._world
         end = world.now + _SETTLE_S
 
@@ -93,28 +93,30 @@ class Settling:
 
         self._is_writing = True
         write()
-        if not world.run_until(end, self._is_level):
-            raise Violation(f"a follower never gets level beside writes: {self._picture()}")
+        if not world.run_until(end, self._has_caught_up):
+            raise Violation(f"a follower never catches up during writes: {self._describe_nodes()}")
         self._is_writing = False
 
-    def _is_level(self) -> bool:
-        """Every member goes on from the leader's log, close to its end."""
+    def _has_caught_up(self) -> bool:
+        """Whether every member has applied nearly all of the leader's log."""
         leader = self._ready_leader()
         if leader is None or leader.engine is None:
             return False
         log = leader.engine.log
-        least = max(log.first_index, log.last_index - _LEVEL_ENTRIES)
+        threshold = max(log.first_index, log.last_index - _LAG_ENTRIES_MAX)
         nodes = [self._world.node_of(member) for member in leader.engine.configuration().members]
-        return all(node and node.engine and node.engine.applied_index() >= least for node in nodes)
+        return all(
+            node and node.engine and node.engine.applied_index() >= threshold for node in nodes
+        )
 
-    def _must_have_tidied_up(self) -> None:
-        """No snapshot outlives its use, and no log its bound."""
-        if not self._world.run_until(self._world.now + _TIDY_S, lambda: not self._leftovers()):
+    def _check_cleanup(self) -> None:
+        """Check that unused snapshots are deleted and logs are within their size limit."""
+        if not self._world.run_until(self._world.now + _CLEANUP_S, lambda: not self._leftovers()):
             raise Violation("; ".join(self._leftovers()))
 
     def _leftovers(self) -> list[str]:
         return [
-            f"{node.label} keeps {used_bytes} bytes of {what}, {limit_bytes} are enough"
+            f"{node.label} keeps {used_bytes} bytes of {what}, limit {limit_bytes}"
             for node in self._world.nodes.values()
             if node.is_up
             for what, used_bytes, limit_bytes in node.disk.usage()
@@ -122,9 +124,9 @@ class Settling:
         ]
 
     def _remove_lost_members(self) -> None:
-        """An administrator takes out the members whose disks are gone."""
-        give_up_at = self._world.now + _SETTLE_S
-        while self._world.now < give_up_at:
+        """Remove the members whose disks are lost, as an operator would."""
+        deadline = self._world.now + _SETTLE_S
+        while self._world.now < deadline:
             leader = self._ready_leader()
             if leader is not None and leader.engine is not None:
                 lost = self._lost_members(leader.engine)
@@ -132,25 +134,25 @@ class Settling:
                     return
                 request = self._world.clients.change(leader, "rem a member")
                 leader.requests.append(partial(_remove, lost[0], request))
-                self._world.run_until(self._world.now + 5.0, partial(self._has_ended, request))
+                self._world.run_until(self._world.now + 5.0, partial(self._is_finished, request))
             self._world.run_until(self._world.now + 0.1)
-        raise Violation(f"a lost member cannot be removed: {self._picture()}")
+        raise Violation(f"a lost member cannot be removed: {self._describe_nodes()}")
 
     def _lost_members(self, engine: RaftNode) -> list[Member]:
         members = engine.configuration().members
         return [member for member in members if member.uuid in self._world.lost_uuids]
 
-    def _has_ended(self, request: Request) -> bool:
+    def _is_finished(self, request: Request) -> bool:
         return request not in self._world.clients.open
 
-    def _serves(self) -> None:
-        """A write and a read; a fault of a disk that was still to come may cost a try or two."""
+    def _check_serving(self) -> None:
+        """Check that a write and a read succeed. A pending disk fault may require retries."""
         world = self._world
         for _ in range(_TRIES_MAX):
             world.run_until(world.now + _SETTLE_S, lambda: self._ready_leader() is not None)
             leader = self._ready_leader()
             if leader is None:
-                raise Violation(f"there is no leader any more: {self._picture()}")
+                raise Violation(f"the leader was lost: {self._describe_nodes()}")
             requests = world.clients.write(leader), world.clients.read(leader)
             world.run_until(
                 world.now + 5.0,
@@ -158,12 +160,12 @@ class Settling:
             )
             if all(r.operation is not None and r.operation.outcome == OK for r in requests):
                 return
-        raise Violation(f"a healed cluster takes no write: {self._picture()}")
+        raise Violation(f"a healed cluster accepts no writes: {self._describe_nodes()}")
 
-    def _users_get_through(self) -> None:
-        """Each user commits, and reads what is there; the SDK finds the leader for it."""
+    def _check_users_succeed(self) -> None:
+        """Check that each user can commit and read, with the SDK finding the leader."""
         world = self._world
-        users = [user for user in world.users.all if self._knows_somebody(user)]
+        users = [user for user in world.users.all if self._knows_a_member(user)]
         waiting = {user.name for user in users}
 
         def committed(user: User, tries: int, operation: Commit) -> None:
@@ -172,7 +174,7 @@ class Settling:
             elif tries > 1:
                 commit(user, tries - 1)
             else:
-                raise Violation(f"a commit failed on a healed cluster: {user.last_words}")
+                raise Violation(f"a commit failed on a healed cluster: {user.last_error}")
 
         def has_read(user: User, tries: int, operation: Get) -> None:
             if operation.outcome == OK:
@@ -180,7 +182,7 @@ class Settling:
             elif tries > 1:
                 read(user, tries - 1)
             else:
-                raise Violation(f"a read failed on a healed cluster: {user.last_words}")
+                raise Violation(f"a read failed on a healed cluster: {user.last_error}")
 
         def commit(user: User, tries: int) -> None:
             user.commit(partial(committed, user, tries), free=True)
@@ -191,13 +193,13 @@ class Settling:
         for user in users:
             commit(user, _USER_TRIES)
         if not world.run_until(world.now + _USERS_S, lambda: not waiting):
-            raise Violation(f"{sorted(waiting)} got no answer; {self._picture()}")
+            raise Violation(f"{sorted(waiting)} got no response; {self._describe_nodes()}")
 
-    def _knows_somebody(self, user: User) -> bool:
-        """Whether any node it knows is still a member; it may have slept through the changes."""
+    def _knows_a_member(self, user: User) -> bool:
+        """Whether the user knows the address of any current member."""
         leader = self._ready_leader()
         if leader is None or leader.engine is None:
-            raise Violation(f"there is no leader any more: {self._picture()}")
+            raise Violation(f"the leader was lost: {self._describe_nodes()}")
         members = leader.engine.configuration().members
         if not {member.client_address for member in members} & set(user.addresses):
             self._world.mark("user whose nodes were all replaced")
@@ -206,8 +208,8 @@ class Settling:
 
     def _ready_leader(self) -> SimulatedNode | None:
         nodes = self._world.nodes.values()
-        leading = [n for n in nodes if n.engine is not None and n.engine.is_ready()]
-        return max(leading, key=lambda n: n.engine.term() if n.engine else 0, default=None)
+        leaders = [n for n in nodes if n.engine is not None and n.engine.is_ready()]
+        return max(leaders, key=lambda n: n.engine.term() if n.engine else 0, default=None)
 
     def _has_converged(self) -> bool:
         leader = self._ready_leader()
@@ -225,9 +227,9 @@ class Settling:
                 return False
         return not self._world.clients.open and not self._world.users.busy
 
-    # -- What it all came to
+    # -- Final checks
 
-    def _compare(self) -> None:
+    def _check_final_state(self) -> None:
         leader = self._ready_leader()
         if leader is None or leader.engine is None:
             raise Violation("the leader was lost at the end")
@@ -235,25 +237,25 @@ class Settling:
             node = self._world.node_of(member)
             if node is None:
                 raise Violation(f"{member.name} is a member without a disk")
-            self._must_equal(leader, node)
+            self._check_equal(leader, node)
         with leader.machine.view() as view:
             check_chain(view)
             events = events_of(view)
-            self._world.tallies.judge(view)
-            self._world.bookings.judge(view)
-        self._world.forgetters.judge(leader)
-        restores.judge(self._world, leader)
+            self._world.tallies.check(view)
+            self._world.bookings.check(view)
+        self._world.erasers.check(leader)
+        restores.check(self._world, leader)
         self._world.count("event: committed")
         self._world.report.counts["event: committed"] = len(events)
-        history = sorted(self._world.history, key=lambda one: one.called_at_ns)
+        history = sorted(self._world.history, key=lambda operation: operation.called_at_ns)
         if self._world.options.holders:
-            Judge(self._world).judge()
+            LeaseChecker(self._world).check()
             history = [*commits_of_others(events), *history]
         validate(history)
         for problem in order.check(history, events):
             raise Violation(f"{problem}")
 
-    def _must_equal(self, leader: SimulatedNode, node: SimulatedNode) -> None:
+    def _check_equal(self, leader: SimulatedNode, node: SimulatedNode) -> None:
         if node.machine.head != leader.machine.head:
             raise Violation(
                 f"{node.label} ends with {node.machine.head}, {leader.label} with "
@@ -265,9 +267,9 @@ class Settling:
             if tables:
                 raise Violation(f"{node.name} and {leader.name} differ in {tables}")
 
-    def _picture(self) -> str:
+    def _describe_nodes(self) -> str:
         return "; ".join(
-            f"{node.label} {'refused' if node.disk.is_refused else 'down'}"
+            f"{node.label} {'rejected' if node.disk.is_rejected else 'down'}"
             if node.engine is None
             else f"{node.label} {node.engine.role().value} t{node.engine.term()} log "
             f"{node.engine.log.first_index}..{node.engine.log.last_index} commit "

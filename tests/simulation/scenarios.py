@@ -1,0 +1,381 @@
+"""Scripted scenarios for the mutants that random runs rarely catch.
+
+Each needs one particular interleaving, which only one seed in hundreds or thousands produces. A
+scenario does only what Raft's fault model allows. It returns the violations that it observed: none
+with the unmodified code, and a lost write, stale read or second leader with its mutant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from statehouse_cluster.interfaces import Member
+from statehouse_cluster.network.wire import WireError
+from statehouse_cluster.raft.configuration import Change
+from statehouse_cluster.raft.log import SafetyViolationError
+
+from tests.simulation.checker import Violation
+from tests.simulation.scripted_cluster import RaftCluster, ScriptedCluster
+
+
+def write_all(cluster: ScriptedCluster, name: str, values: Iterable[str]) -> None:
+    """Submit these writes to the node."""
+    for value in values:
+        cluster.write(name, value)
+
+
+def delayed_acknowledgement(cluster: ScriptedCluster) -> list[str]:
+    """An acknowledgement from an earlier term arrives after the same node is re-elected."""
+    cluster.campaign("A")
+    cluster.settle("ABCDE")
+    write_all(cluster, "A", [f"old{number}" for number in range(8)])
+    cluster.heartbeat("A")
+    cluster.heartbeat("A")
+    for name in "CDE":
+        cluster.drop("A", name)
+    cluster.deliver("A", "B")
+    cluster.campaign("C")
+    for name in "DE":
+        cluster.deliver("C", name)
+        cluster.deliver(name, "C")
+    assert cluster.is_leader("C")
+    for name in "ABDE":
+        cluster.deliver("C", name)
+    cluster.campaign("A")
+    for name in "DE":
+        cluster.deliver("A", name)
+        cluster.deliver(name, "A")
+    assert cluster.is_leader("A")
+    write_all(cluster, "A", [f"new{number}" for number in range(6)])
+    cluster.heartbeat("A")
+    cluster.heartbeat("A")
+    cluster.deliver("A", "D")
+    cluster.deliver("D", "A")
+    cluster.tick("A")
+    assert not cluster.acked
+    cluster.deliver("B", "A")
+    cluster.tick("A")
+    cluster.isolate("A")
+    cluster.isolate("D")
+    cluster.campaign("E")
+    cluster.settle("BCE")
+    assert cluster.is_leader("E")
+    return cluster.lost("E")
+
+
+def duplicated_vote(cluster: RaftCluster) -> list[str]:
+    """In a cluster of five, one vote for A is duplicated, and two other nodes vote for C."""
+    cluster.campaign("A")
+    cluster.drop("A", "C")
+    cluster.drop("A", "D")
+    cluster.drop("A", "E")
+    cluster.deliver("A", "B")
+    cluster.duplicate("B", "A")
+    cluster.deliver("B", "A")
+    cluster.campaign("C")
+    for name in "DE":
+        cluster.deliver("C", name)
+        cluster.deliver(name, "C")
+    assert cluster.is_leader("C")
+    same_term = cluster.nodes["A"].term() == cluster.nodes["C"].term()
+    return ["A and C are leaders in the same term"] if cluster.is_leader("A") and same_term else []
+
+
+def read_at_deposed_leader(cluster: RaftCluster) -> list[str]:
+    """A read reaches A, which does not know that B was elected and has committed a write."""
+    _depose_silently(cluster)
+    cluster.read("A", "a read")
+    cluster.tick("A")
+    return _stale_reads(cluster)
+
+
+def read_confirmed_by_old_response(cluster: RaftCluster) -> list[str]:
+    """The same, but A then receives a response that C sent before the read started."""
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    cluster.heartbeat("A")
+    cluster.deliver("A", "C")
+    _depose_silently(cluster, is_started=True)
+    cluster.read("A", "a read")
+    cluster.tick("A")
+    cluster.deliver("C", "A", 1)
+    cluster.tick("A")
+    return _stale_reads(cluster)
+
+
+def _depose_silently(cluster: RaftCluster, *, is_started: bool = False) -> None:
+    """Elect B and commit a write, without A noticing."""
+    if not is_started:
+        cluster.campaign("A")
+        cluster.settle("ABC")
+    cluster.drop("A", "B")
+    cluster.campaign("B")
+    cluster.deliver("B", "C")
+    cluster.deliver("C", "B")
+    assert cluster.is_leader("B")
+    cluster.write("B", "later")
+    for _ in range(3):
+        cluster.heartbeat("B")
+        cluster.deliver("B", "C")
+        cluster.deliver("C", "B")
+    cluster.tick("B")
+    assert "later" in cluster.acked
+    assert cluster.is_leader("A")
+
+
+def _stale_reads(cluster: RaftCluster) -> list[str]:
+    stale = "a read" in cluster.acked and "later" not in cluster.data("A")
+    return ["a read missed an earlier acknowledged write"] if stale else []
+
+
+def concurrent_additions(cluster: RaftCluster) -> list[str]:
+    """A adds D and E while its messages to B and C are lost, creating two disjoint quorums.
+
+    The links stay up, so only the one-change-at-a-time rule prevents the second change.
+    """
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    for name in "DE":
+        cluster.join(name, "", "A")
+        cluster.connect("A", name)
+    cluster.connect("D", "E")
+    for name in "DE":
+        cluster.nodes["A"].accept_peer(Member(name, f"uuid of {name}", f"{name}:1", f"{name}:2"))
+    cluster.write("A", "left")
+    for _ in range(8):
+        cluster.heartbeat("A")
+        for name in "BC":
+            cluster.drop("A", name)
+        for name in "DE":
+            cluster.deliver("A", name)
+            cluster.tick(name)
+            cluster.deliver(name, "A")
+    cluster.tick("A")
+    cluster.campaign("B")
+    cluster.deliver("B", "C")
+    cluster.deliver("C", "B")
+    assert cluster.is_leader("B")
+    cluster.write("B", "right")
+    for _ in range(3):
+        cluster.heartbeat("B")
+        cluster.deliver("B", "C")
+        cluster.deliver("C", "B")
+    cluster.tick("B")
+    assert "right" in cluster.acked
+    return cluster.lost("B")
+
+
+def _diverge(cluster: RaftCluster) -> None:
+    """Make the logs diverge. C gets w0 and w1 from leader B, and only B has the entries after.
+
+    No node knows that w0 is committed. Then C becomes the leader.
+    """
+    cluster.campaign("B")
+    cluster.settle("ABC")
+    write_all(cluster, "B", ["w0", "w1"])
+    cluster.heartbeat("B")
+    cluster.deliver("B", "C")
+    cluster.drop("C", "B")
+    cluster.isolate("B")
+    write_all(cluster, "B", [f"tail{number}" for number in range(4)])
+    cluster.tick("B")
+    cluster.campaign("C")
+    cluster.deliver("C", "A")
+    cluster.deliver("A", "C")
+    assert cluster.is_leader("C")
+
+
+def _reconnect(cluster: RaftCluster) -> None:
+    """Let C find where B's log matches its own, and deliver the first message after that."""
+    cluster.connect("B", "C")
+    cluster.heartbeat("C")
+    cluster.drop("C", "B")
+    for _ in range(2):
+        cluster.heartbeat("C")
+        cluster.deliver("C", "B")
+        cluster.deliver("B", "C")
+    cluster.heartbeat("C")
+    cluster.deliver("C", "B", 1)
+
+
+def unverified_tail(cluster: RaftCluster) -> list[str]:
+    """B must acknowledge only what the first message verified, not the rest of its log."""
+    _diverge(cluster)
+    cluster.isolate("A")
+    write_all(cluster, "C", [f"new{number}" for number in range(6)])
+    _reconnect(cluster)
+    cluster.deliver("B", "C")
+    cluster.tick("C")
+    cluster.tick("C")
+    cluster.isolate("C")
+    cluster.connect("A", "B")
+    cluster.campaign("B")
+    cluster.settle("AB")
+    assert cluster.is_leader("B")
+    return cluster.lost("B")
+
+
+def commit_index_beyond_message(cluster: RaftCluster) -> list[str]:
+    """C has committed entries with A, while B has different entries at those indexes."""
+    _diverge(cluster)
+    write_all(cluster, "C", [f"new{number}" for number in range(6)])
+    for _ in range(3):
+        cluster.heartbeat("C")
+        cluster.deliver("C", "A")
+        cluster.deliver("A", "C")
+    cluster.tick("C")
+    assert "new5" in cluster.acked
+    _reconnect(cluster)
+    cluster.tick("B")
+    return [value for value in cluster.data("B") if value.startswith("tail")]
+
+
+def duplicated_snapshot_offer(cluster: RaftCluster) -> list[str]:
+    """B installs a snapshot that ends inside its log, and is then offered it again.
+
+    Its log continues with entries that no other node has. The second response must not acknowledge
+    them.
+    """
+    cluster.campaign("B")
+    cluster.settle("ABC")
+    cluster.write("B", "w0")
+    cluster.settle("ABC")
+    cluster.write("B", "w1")
+    cluster.heartbeat("B")
+    for name in "AC":
+        cluster.deliver("B", name)
+        cluster.drop(name, "B")
+    cluster.isolate("B")
+    write_all(cluster, "B", [f"tail{number}" for number in range(6)])
+    cluster.tick("B")
+    cluster.campaign("A")
+    for _ in range(2):
+        cluster.deliver("A", "C")
+        cluster.deliver("C", "A")
+    cluster.tick("A")
+    assert "w1" in cluster.data("A")
+    cluster.checkpoint("A")
+    cluster.tick("A")
+    cluster.compact("A")
+    cluster.disconnect("A", "C")
+    write_all(cluster, "A", [f"new{number}" for number in range(8)])
+    cluster.connect("A", "B")
+    cluster.heartbeat("A")
+    cluster.drop("A", "B")
+    for _ in range(2):
+        cluster.heartbeat("A")
+        cluster.deliver("A", "B")
+        cluster.deliver("B", "A")
+    cluster.heartbeat("A")
+    cluster.heartbeat("A")
+    cluster.deliver("A", "B", 1)
+    cluster.tick("B")
+    cluster.deliver("A", "B", 1)
+    cluster.deliver("B", "A")
+    cluster.tick("A")
+    cluster.tick("A")
+    cluster.isolate("A")
+    cluster.connect("B", "C")
+    cluster.campaign("C")
+    cluster.settle("BC")
+    assert cluster.is_leader("C")
+    return cluster.lost("C")
+
+
+def delayed_snapshot(cluster: RaftCluster) -> list[str]:
+    """C catches up from B's log, and compacts its own, while it downloads A's snapshot.
+
+    Installing the snapshot afterwards would discard entries that C has acknowledged.
+    """
+    cluster.campaign("A")
+    cluster.settle("ABC")
+    cluster.isolate("C")
+    cluster.write("A", "w0")
+    cluster.settle("AB")
+    cluster.checkpoint("A")
+    cluster.compact("A")
+    cluster.snapshots["C"].is_broken = True
+    cluster.connect("A", "C")
+    cluster.settle("AC")
+    assert cluster.snapshots["C"].incoming is not None
+    cluster.isolate("A")
+    cluster.connect("B", "C")
+    cluster.campaign("B")
+    cluster.settle("BC")
+    cluster.write("B", "w1")
+    cluster.settle("BC")
+    assert "w1" in cluster.acked
+    cluster.compact("C")
+    cluster.snapshots["C"].is_broken = False
+    cluster.tick("C")
+    cluster.isolate("B")
+    cluster.connect("A", "C")
+    cluster.campaign("C")
+    cluster.settle("AC")
+    assert cluster.is_leader("C")
+    return cluster.lost("C")
+
+
+def removed_disk_at_successor_address(cluster: RaftCluster) -> list[str]:
+    """B is replaced, and the new B helps A and C commit an entry that D and E lack.
+
+    Then the host restarts with the removed disk, which is willing to vote for D.
+    """
+    cluster.campaign("A")
+    cluster.settle("ABCDE")
+    cluster.isolate("B")
+    cluster.nodes["A"].change(Change.REMOVE, cluster.member("B"), "remove B")
+    cluster.settle("ACDE")
+    cluster.exchange_disks("B")
+    cluster.join("B", "", "A")
+    for name in "ACDE":
+        cluster.connect(name, "B")
+    cluster.settle("ABCDE")
+    for name in "DE":
+        cluster.disconnect("A", name)
+    cluster.write("A", "new")
+    cluster.settle("ABC")
+    assert "new" in cluster.acked
+    cluster.exchange_disks("B")
+    cluster.isolate("A")
+    cluster.isolate("C")
+    cluster.connect("B", "D")
+    cluster.campaign("D")
+    cluster.settle("BDE")
+    return ["new"] if cluster.is_leader("D") and "new" in cluster.lost("D") else []
+
+
+SCENARIOS: dict[str, tuple[Callable[[RaftCluster], list[str]], str, dict[str, int]]] = {
+    "stale acknowledgements accepted": (delayed_acknowledgement, "ABCDE", {}),
+    "votes counted twice": (duplicated_vote, "ABCDE", {}),
+    "reads without a round": (read_at_deposed_leader, "ABC", {}),
+    "reads without an echo": (read_confirmed_by_old_response, "ABC", {}),
+    "concurrent membership changes": (concurrent_additions, "ABC", {}),
+    "acknowledge unverified entries": (unverified_tail, "ABC", {"batch_bytes": 10}),
+    "commit not capped": (commit_index_beyond_message, "ABC", {"batch_bytes": 10}),
+    "old snapshot installed": (delayed_snapshot, "ABC", {"segment_bytes": 1}),
+    "snapshot acknowledges unverified entries": (
+        duplicated_snapshot_offer,
+        "ABC",
+        {"apply_entries_max": 1, "segment_bytes": 1},
+    ),
+    "a removed disk votes for its successor": (
+        removed_disk_at_successor_address,
+        "ABCDE",
+        {},
+    ),
+}
+"""By mutant name: the scenario, the node names, and the cluster's options."""
+
+
+def run_scenario(mutant: str) -> str:
+    """Run the scenario of this mutant, and return the violation or ""."""
+    scenario, names, sizes = SCENARIOS[mutant]
+    cluster = RaftCluster(names, **sizes)
+    try:
+        violations = scenario(cluster)
+    except (Violation, SafetyViolationError, WireError) as violation:
+        return f"{type(violation).__name__}: {violation}"
+    finally:
+        cluster.close()
+    return f"{scenario.__name__}: {', '.join(violations)}" if violations else ""
