@@ -8,6 +8,7 @@ import threading
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
+from statehouse._extras import requires_extra
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Watchdog
 from statehouse._transport import forked_process
@@ -32,12 +33,8 @@ Arguments = TypeVarTuple("Arguments")
 def open_session(kind: type[Kind], config: ClientConfig) -> Kind:
     """The session of a new client; only one that wants traces loads OpenTelemetry."""
     if config.tracing:
-        try:
+        with requires_extra("tracing"):
             from statehouse._session import tracing
-        except ModuleNotFoundError as error:
-            raise InvalidRequestError(
-                f"tracing needs {error.name}: pip install opentelemetry-api, or leave tracing out"
-            ) from None
         kind = tracing.traced(kind)
     return kind(config)
 

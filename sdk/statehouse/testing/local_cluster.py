@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
+from statehouse._extras import require_server
 from statehouse._sync.client import Statehouse
 from statehouse.errors import StatehouseError
 from statehouse.testing.node import PROBE_TIMEOUT_S, Node
@@ -94,6 +95,7 @@ class LocalCluster:
 
         When that cannot be reached, what was started is killed again.
         """
+        require_server()
         self.folder.mkdir(parents=True, exist_ok=True)
         with (self.folder / LOCK).open("a") as lock:
             # A second start of the same cluster waits here, and then finds it running.

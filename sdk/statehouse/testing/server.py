@@ -10,6 +10,7 @@ import time
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, Self
 
+from statehouse._extras import require_server
 from statehouse.testing.processes import DAEMON, HOST, ClusterError, clean_environment
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ class Server:
 
     def start(self) -> None:
         """Returns when the node serves. Raises ClusterError, with the end of its log, if not."""
+        require_server()
         # A file without a name: nobody has to remove it.
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from statehouse._async.client import AsyncStatehouse
 from statehouse._session import tracing
-from statehouse.errors import ConflictError, InvalidRequestError, OutcomeUnknownError
+from statehouse.errors import ConflictError, OutcomeUnknownError
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
@@ -195,5 +195,5 @@ def test_without_opentelemetry_only_tracing_is_refused_and_nothing_else_loads_it
     monkeypatch.delitem(sys.modules, "statehouse._session.tracing")
     monkeypatch.delattr("statehouse._session.tracing")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(InvalidRequestError, match="pip install opentelemetry-api"):
+    with pytest.raises(ModuleNotFoundError, match=r'pip install "\./sdk\[tracing\]"'):
         Statehouse(tracing=True)

@@ -1,0 +1,40 @@
+"""A missing extra or server is reported with the command that installs it."""
+
+import re
+import sys
+import tomllib
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from statehouse._extras import MissingDependencyError, requires_extra
+from statehouse.testing import Server
+
+SDK = Path(__file__).resolve().parents[3] / "sdk"
+
+
+def test_missing_package_names_the_extra():
+    with pytest.raises(MissingDependencyError) as raised, requires_extra("langgraph"):
+        import_module("not_installed")
+    assert 'pip install "./sdk[langgraph]"' in str(raised.value)
+    assert raised.value.name == "not_installed"
+
+
+def test_missing_statehouse_module_is_not_blamed_on_the_extra():
+    with pytest.raises(ModuleNotFoundError) as raised, requires_extra("langgraph"):
+        import_module("statehouse.not_a_module")
+    assert "pip install" not in str(raised.value)
+
+
+def test_starting_a_node_requires_the_server(monkeypatch):
+    monkeypatch.setitem(sys.modules, "statehouse_server", None)
+    with pytest.raises(MissingDependencyError, match=r"pip install \.$"):
+        Server().start()
+
+
+def test_every_extra_named_in_the_code_is_declared():
+    declared = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]
+    source = "".join(path.read_text("utf-8") for path in (SDK / "statehouse").rglob("*.py"))
+    named = set(re.findall(r'requires_extra\("([^"]+)"\)', source))
+    assert named
+    assert named <= set(declared["optional-dependencies"])
