@@ -1,6 +1,6 @@
 """A fake cluster for fault injection: real gRPC servers that share one in-memory state.
 
-A test scripts the next calls of a method on a node, as in `node.will("Commit", LoseAnswer())`;
+A test scripts the next calls of a method on a node, as in `node.script("Commit", DropResponse())`;
 later calls behave normally. The test chooses the leader. There is no consensus and no disk.
 """
 
@@ -20,12 +20,12 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.toy_state import Refusal, ToyState
+from tests.fakes.toy_state import Rejection, ToyState
 from tests.helpers.waiting import eventually
 
 
 @dataclass(frozen=True)
-class Refuse:
+class Reject:
     """Reject the call with this reason, without executing it."""
 
     reason: int
@@ -41,7 +41,7 @@ class Break:
 
 
 @dataclass(frozen=True)
-class LoseAnswer:
+class DropResponse:
     """Execute the call, then fail with a bare gRPC status code."""
 
     code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
@@ -124,7 +124,7 @@ class FakeNode:
             return None
         return placeholder
 
-    def will(self, method, *steps):
+    def script(self, method, *steps):
         """Script the next calls of a method, one step per call; None means normal behavior."""
         self._scripts[method].extend(steps)
 
@@ -137,9 +137,9 @@ class FakeNode:
         try:
             self._before(step, context)
             response = getattr(self, f"_{method}")(request)
-        except Refusal as error:
+        except Rejection as error:
             _abort(context, error.details)
-        if isinstance(step, LoseAnswer):
+        if isinstance(step, DropResponse):
             context.abort(step.code, "the response was lost")
         if isinstance(step, Stall):
             self._stall(context)
@@ -166,10 +166,10 @@ class FakeNode:
         try:
             self._before(step, context)
             response = getattr(self, f"_{method}")(getattr(call, kind))
-        except Refusal as error:
+        except Rejection as error:
             code, _ = _code_of(error.details).value
             return state.Reply(id=call.id, error=error.details, code=code)
-        if isinstance(step, LoseAnswer):
+        if isinstance(step, DropResponse):
             context.abort(step.code, "the response was lost")
         if isinstance(step, Stall):
             return None
@@ -184,12 +184,12 @@ class FakeNode:
                 if isinstance(step, BreakAfter) and sent == step.messages:
                     context.abort(grpc.StatusCode.UNAVAILABLE, "broke off")
                 yield message
-        except Refusal as error:
+        except Rejection as error:
             _abort(context, error.details)
 
     def _before(self, step, context):
-        if isinstance(step, Refuse):
-            raise Refusal(step.reason, step.message, leader=step.leader)
+        if isinstance(step, Reject):
+            raise Rejection(step.reason, step.message, leader=step.leader)
         if isinstance(step, Break):
             context.abort(step.code, "on demand")
         if isinstance(step, Stall) and not step.after:
@@ -205,16 +205,16 @@ class FakeNode:
             return
         leader = self.owner.leader
         if leader is None:
-            raise Refusal(common.REASON_NO_LEADER, "no leader is known")
+            raise Rejection(common.REASON_NO_LEADER, "no leader is known")
         hint = common.LeaderHint(name=leader.name, address=leader.address, term=self.owner.term)
-        raise Refusal(common.REASON_NOT_LEADER, f"{self.name} does not lead", leader=hint)
+        raise Rejection(common.REASON_NOT_LEADER, f"{self.name} does not lead", leader=hint)
 
     def _point(self, request):
         at = self.owner.state.point(request)
         if request.consistency == common.CONSISTENCY_STALE:
             at = min(at, self.owner.state.commit_ts - self.lag)
             if at < request.at_least:
-                raise Refusal(common.REASON_NOT_READY, f"{self.name} lags behind")
+                raise Rejection(common.REASON_NOT_READY, f"{self.name} lags behind")
         return at
 
     def _Commit(self, request):
@@ -237,7 +237,7 @@ class FakeNode:
         toy = self.owner.state
         if len(request.keys) > self.owner.get_many_keys_max:
             limit = common.LimitExceeded(name="message_bytes_max", maximum=1, actual=2)
-            raise Refusal(common.REASON_TOO_LARGE, "ask for fewer", limit=limit)
+            raise Rejection(common.REASON_TOO_LARGE, "ask for fewer", limit=limit)
         at = self._point(request)
         records = [toy.record(request.namespace, request.agent_id, key, at) for key in request.keys]
         return state.GetManyResponse(records=records, served_at=at)

@@ -25,7 +25,7 @@ def lost(certainty=Certainty.NONE):
     return FailedAttempt(errors.UnavailableError("lost"), True, certainty, broken=True)
 
 
-def refused(error):
+def rejected(error):
     """Return a non-retryable rejection."""
     return FailedAttempt(error, False, Certainty.OPERATION)
 
@@ -35,7 +35,7 @@ class ScriptedSession(Session):
 
     def __init__(self, **script):
         super().__init__(ClientConfig(endpoints=ENDPOINTS, timeout_s=5.0), _Transport(self))
-        self.asked = defaultdict(list)
+        self.requests = defaultdict(list)
         self.pauses = 0
         self._script = {name: deque(responses) for name, responses in script.items()}
         self._open_streams = 0
@@ -50,7 +50,7 @@ class ScriptedSession(Session):
         """Make the call once, immediately, instead of in the background."""
         self.run(call(self, *arguments))
 
-    def told(self, batches, ends=()):
+    def collect(self, batches, ends=()):
         """Collect an async generator's batches until it ends or raises one of `ends`."""
         items = []
         with suppress(StopAsyncIteration, *ends):
@@ -64,14 +64,14 @@ class ScriptedSession(Session):
     def _check_streams(self):
         assert self._open_streams == 0, "a stream was left open"
 
-    def left(self):
+    def unused(self):
         """Return the number of unused responses per method."""
         return {name: len(responses) for name, responses in self._script.items() if responses}
 
     def _respond(self, method, request):
         if method.name == "Status" and "Status" not in self._script:
             return cluster.StatusResponse(role=cluster.ROLE_LEADER)
-        self.asked[method.name].append(_copy(method.name, request))
+        self.requests[method.name].append(_copy(method.name, request))
         response = self._script[method.name].popleft()
         if isinstance(response, BaseException):
             raise response

@@ -14,7 +14,7 @@ from statehouse_proto.v2 import state_pb2 as state
 FIRST_COMMIT_US = 1_700_000_000_000_000
 
 
-class Refusal(Exception):
+class Rejection(Exception):
     """A typed error, as a node would send it."""
 
     def __init__(self, reason, message="", *, leader=None, limit=None, conflicts=()):
@@ -52,8 +52,8 @@ class ToyState:
                 self.receipts[op] = content, self._execute(request)
             executed, receipt = self.receipts[op]
             if content != executed:
-                raise Refusal(common.REASON_OP_ID_REUSED, "another commit had this op id")
-        if isinstance(receipt, Refusal):
+                raise Rejection(common.REASON_OP_ID_REUSED, "another commit had this op id")
+        if isinstance(receipt, Rejection):
             raise receipt
         return receipt
 
@@ -86,7 +86,7 @@ class ToyState:
             timestamps = [event.committed_at_us for event in self.events]
             return sum(timestamp <= request.at.time_us for timestamp in timestamps)
         if request.at.commit_ts > self.commit_ts:
-            raise Refusal(common.REASON_FUTURE_POINT, "that lies in the future")
+            raise Rejection(common.REASON_FUTURE_POINT, "that lies in the future")
         return request.at.commit_ts
 
     def events_in(self, namespace, agent_id, start, end):
@@ -107,11 +107,11 @@ class ToyState:
 
     def _check_op_id(self, op_id):
         if op_id.client_id in self.expired_clients:
-            raise Refusal(common.REASON_OP_ID_EXPIRED, "this client is forgotten")
+            raise Rejection(common.REASON_OP_ID_EXPIRED, "this client is forgotten")
         floor = max(self.acknowledged.get(op_id.client_id, 0), op_id.acknowledged_through)
         self.acknowledged[op_id.client_id] = floor
         if op_id.sequence <= floor:
-            raise Refusal(common.REASON_OP_ID_EXPIRED, "this op id was acknowledged")
+            raise Rejection(common.REASON_OP_ID_EXPIRED, "this op id was acknowledged")
 
     def _execute(self, request):
         conflicts = [
@@ -120,7 +120,7 @@ class ToyState:
             if (conflict := self._conflict(precondition))
         ]
         if conflicts:
-            return Refusal(common.REASON_CONFLICT, "preconditions failed", conflicts=conflicts)
+            return Rejection(common.REASON_CONFLICT, "preconditions failed", conflicts=conflicts)
         self.executed[request.txn_id] += 1
         commit_ts = self.commit_ts + 1
         event = state.Event(

@@ -25,7 +25,7 @@ from statehouse.errors import (
 from statehouse.models.state import StateResult
 from statehouse_proto.v2 import common_pb2 as common
 
-from tests.fakes.fake_cluster import Refuse, Stall
+from tests.fakes.fake_cluster import Reject, Stall
 
 
 async def put(client, key="k", value=1):
@@ -87,7 +87,7 @@ class TestTogether:
     @alone
     async def test_a_conflict_among_others_is_its_own(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Commit", None, Refuse(common.REASON_CONFLICT), None)
+        fake.nodes[0].script("Commit", None, Reject(common.REASON_CONFLICT), None)
         puts = [put(client, f"k{number}") for number in range(3)]
         outcomes = await asyncio.gather(*puts, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [int, ConflictError, int]
@@ -95,7 +95,7 @@ class TestTogether:
     @alone
     async def test_a_call_without_an_answer_does_not_hold_up_the_others(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Get", Stall())
+        fake.nodes[0].script("Get", Stall())
         with mock.patch.object(RetryState, "_attempt_timeout_s", 30.0):
             stuck = asyncio.create_task(client.get_state("a", "k"))
             await until(lambda: fake.nodes[0].count("Get") == 1)
@@ -135,7 +135,7 @@ class TestCancelling:
         await put(client)
         tx = client.begin_transaction()
         tx.write("a", "k", 2)
-        fake.nodes[0].will("Commit", Stall(after=True))
+        fake.nodes[0].script("Commit", Stall(after=True))
         committing = asyncio.create_task(tx.commit())
         await until(lambda: fake.state.commit_ts == 2)
         committing.cancel()
@@ -151,7 +151,7 @@ class TestCancelling:
     @alone
     async def test_a_timeout_around_a_block_leaves_it_in_doubt(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Commit", Stall())
+        fake.nodes[0].script("Commit", Stall())
         tx = client.begin_transaction()
 
         async def too_long():
@@ -173,7 +173,7 @@ class TestCancelling:
     async def test_the_op_id_of_a_cancelled_commit_is_used_for_nothing_else(self, client, fake):
         await put(client)
         for number in range(5):
-            fake.nodes[0].will("Commit", Stall())
+            fake.nodes[0].script("Commit", Stall())
             count = fake.nodes[0].count("Commit")
             given_up = asyncio.create_task(put(client, f"given up {number}"))
             await until(lambda count=count: fake.nodes[0].count("Commit") > count)
@@ -205,7 +205,7 @@ class TestCancelling:
     @alone
     async def test_a_cancelled_read_disturbs_nobody(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Get", *[Stall()] * 8)
+        fake.nodes[0].script("Get", *[Stall()] * 8)
         reads = [asyncio.create_task(client.get_state("a", "k")) for _ in range(8)]
         await until(lambda: fake.nodes[0].count("Get") == 8)
         for read in reads:
@@ -218,7 +218,7 @@ class TestCancelling:
     @alone
     async def test_a_cancelled_list_lets_its_stream_go(self, client, fake):
         await put(client)
-        fake.nodes[0].will("ListKeys", Stall())
+        fake.nodes[0].script("ListKeys", Stall())
         listing = asyncio.create_task(client.list_keys("a"))
         await until(lambda: fake.nodes[0].count("ListKeys") == 1)
         listing.cancel()
@@ -244,7 +244,7 @@ class TestAChannelThatIsLeft:
     @alone
     async def test_its_calls_go_on_at_another_and_cancel_nobody(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Scan", Stall())
+        fake.nodes[0].script("Scan", Stall())
         scanning = asyncio.create_task(client.scan_prefix("a", ""))
         await until(lambda: fake.nodes[0].count("Scan") == 1)
         channels = client._session._channels
@@ -299,9 +299,9 @@ class TestClosing:
     @alone
     async def test_calls_under_way_fail_with_words(self, client, fake):
         await put(client)
-        fake.nodes[0].will("Get", Stall())
-        fake.nodes[0].will("Commit", Stall())
-        fake.nodes[0].will("Scan", Stall())
+        fake.nodes[0].script("Get", Stall())
+        fake.nodes[0].script("Commit", Stall())
+        fake.nodes[0].script("Scan", Stall())
         calls = [
             asyncio.create_task(call)
             for call in (client.get_state("a", "k"), put(client), client.scan_prefix("a", ""))

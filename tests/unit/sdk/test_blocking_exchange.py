@@ -18,7 +18,7 @@ from statehouse.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.fake_cluster import Break, LoseAnswer, Refuse, Stall
+from tests.fakes.fake_cluster import Break, DropResponse, Reject, Stall
 
 
 class Ended(grpc.RpcError, grpc.Call):
@@ -309,7 +309,7 @@ class TestOnAClient:
 
     def test_a_conflict_among_others_is_its_own(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", None, Refuse(common.REASON_CONFLICT), None)
+        fake.nodes[0].script("Commit", None, Reject(common.REASON_CONFLICT), None)
         outcomes = []
 
         def work(number):
@@ -328,7 +328,7 @@ class TestOnAClient:
     def test_a_call_without_an_answer_does_not_hold_up_the_others(self, client, fake, monkeypatch):
         monkeypatch.setattr(RetryState, "_attempt_timeout_s", 30.0)
         put(client)
-        fake.nodes[0].will("Get", Stall())
+        fake.nodes[0].script("Get", Stall())
         stuck = threading.Thread(target=client.get_state, args=("a", "k"))
         stuck.start()
         while fake.nodes[0].count("Get") == 0:
@@ -357,7 +357,7 @@ class TestOnAClient:
     def test_closing_the_client_ends_calls_in_other_threads_with_words(self, fake):
         client = Statehouse(fake.url, timeout=20)
         put(client)
-        fake.nodes[0].will("Get", Stall())
+        fake.nodes[0].script("Get", Stall())
         told = []
 
         def work():
@@ -398,13 +398,13 @@ class TestANodeWithoutExchanges:
         assert fake.nodes[0].count("Commit") == 1
 
     def test_a_lost_answer_is_repeated_without_doubling(self, client, fake):
-        fake.nodes[0].will("Commit", LoseAnswer())
+        fake.nodes[0].script("Commit", DropResponse())
         assert put(client) == 1
         assert set(fake.state.executed.values()) == {1}
 
     def test_an_unknown_outcome_is_told(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", LoseAnswer(grpc.StatusCode.UNKNOWN))
+        fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError):
             put(client)
 
@@ -413,7 +413,7 @@ class TestANodeWithoutExchanges:
         fake.nodes[0].exchanges = True
         put(client)
         assert fake.nodes[0].messages == []
-        fake.nodes[0].will("Commit", Break())
+        fake.nodes[0].script("Commit", Break())
         put(client)
         put(client)
         assert fake.nodes[0].messages != []

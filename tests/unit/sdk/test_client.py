@@ -23,7 +23,7 @@ from statehouse.models.history import Head
 from statehouse.models.state import StateResult
 from statehouse_proto.v2 import common_pb2 as common
 
-from tests.fakes.fake_cluster import Refuse, Stall
+from tests.fakes.fake_cluster import Reject, Stall
 from tests.fakes.toy_state import FIRST_COMMIT_US
 
 
@@ -305,7 +305,7 @@ class TestTheCluster:
         assert client.cluster.transfer_leadership("n3").name == "n3"
 
     def test_a_refused_change_says_why(self, client, fake):
-        fake.nodes[0].will("RemoveMember", Refuse(common.REASON_MEMBERSHIP_REFUSED, "last voter"))
+        fake.nodes[0].script("RemoveMember", Reject(common.REASON_MEMBERSHIP_REFUSED, "last voter"))
         with pytest.raises(MembershipError, match="last voter"):
             client.cluster.remove_member("n1")
 
@@ -325,7 +325,7 @@ class TestTheEnd:
 
     def test_a_commit_under_way_is_in_doubt(self, client, fake):
         client.put("a", "k", 1)
-        fake.nodes[0].will("Commit", Stall())
+        fake.nodes[0].script("Commit", Stall())
         tx, told = client.begin_transaction(), []
 
         def commit():

@@ -27,10 +27,10 @@ from statehouse_proto.v2 import common_pb2 as common
 from tests.fakes.fake_cluster import (
     Break,
     BreakAfter,
+    DropResponse,
     FakeCluster,
     FakeNode,
-    LoseAnswer,
-    Refuse,
+    Reject,
     Stall,
 )
 from tests.helpers.waiting import eventually
@@ -52,7 +52,7 @@ def impatient(connect, fake):
 
 
 def all_times(node, method, step, times=200):
-    node.will(method, *[step] * times)
+    node.script(method, *[step] * times)
 
 
 class TestFindingTheLeader:
@@ -144,7 +144,7 @@ class TestFindingTheLeader:
 
     def test_a_stalled_leader_is_left_quickly(self, client, fake):
         put(client)
-        fake.nodes[0].will("Get", Stall())
+        fake.nodes[0].script("Get", Stall())
         fake.elect(fake.nodes[1])
         # It would be silent for as long as the client waits.
         assert client.get_state("a", "k").value == 1
@@ -152,7 +152,7 @@ class TestFindingTheLeader:
     def test_nobody_goes_back_to_a_silent_leader_because_its_followers_name_it(self, client, fake):
         put(client)
         silent, elected, other = fake.nodes
-        silent.will("Get", Stall(), Stall(), Stall())
+        silent.script("Get", Stall(), Stall(), Stall())
         got = []
         reader = threading.Thread(target=lambda: got.append(client.get_state("a", "k").value))
         reader.start()
@@ -209,36 +209,36 @@ class TestExactlyOnce:
     @pytest.mark.parametrize(
         "step",
         [
-            LoseAnswer(),
-            LoseAnswer(grpc.StatusCode.INTERNAL),
-            LoseAnswer(grpc.StatusCode.CANCELLED),
+            DropResponse(),
+            DropResponse(grpc.StatusCode.INTERNAL),
+            DropResponse(grpc.StatusCode.CANCELLED),
             Stall(after=True),
             Break(),
-            Refuse(common.REASON_OUTCOME_UNKNOWN),
-            Refuse(common.REASON_OVERLOADED),
-            Refuse(common.REASON_NOT_LEADER),
-            Refuse(common.REASON_SHUTTING_DOWN),
-            Refuse(common.REASON_NOT_READY),
+            Reject(common.REASON_OUTCOME_UNKNOWN),
+            Reject(common.REASON_OVERLOADED),
+            Reject(common.REASON_NOT_LEADER),
+            Reject(common.REASON_SHUTTING_DOWN),
+            Reject(common.REASON_NOT_READY),
         ],
         ids=repr,
     )
     def test_a_failed_attempt_is_repeated_without_doubling(self, client, fake, step):
-        fake.nodes[0].will("Commit", step)
+        fake.nodes[0].script("Commit", step)
         assert put(client) == 1
         assert set(fake.state.executed.values()) == {1}
         assert client.get_state("a", "k").version == 1
 
     def test_an_overloaded_leader_is_asked_again_and_nobody_else(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", *[Refuse(common.REASON_OVERLOADED)] * 3)
+        fake.nodes[0].script("Commit", *[Reject(common.REASON_OVERLOADED)] * 3)
         before = [len(node.calls) for node in fake.nodes[1:]]
         put(client)
         assert [len(node.calls) for node in fake.nodes[1:]] == before
 
     def test_the_same_op_id_goes_to_the_next_leader(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", LoseAnswer())
-        fake.nodes[0].will("Commit", Refuse(common.REASON_NO_LEADER))
+        fake.nodes[0].script("Commit", DropResponse())
+        fake.nodes[0].script("Commit", Reject(common.REASON_NO_LEADER))
         fake.elect(fake.nodes[0])
         threading.Timer(0.1, fake.elect, [fake.nodes[1]]).start()
         assert put(client, "again") == 2
@@ -252,7 +252,7 @@ class TestExactlyOnce:
     def test_an_unknown_outcome_can_be_asked_again(self, impatient, fake):
         tx = impatient.begin_transaction()
         tx.write("a", "k", 1)
-        fake.nodes[0].will("Commit", LoseAnswer())
+        fake.nodes[0].script("Commit", DropResponse())
         all_times(fake.nodes[0], "Commit", Break())
         with pytest.raises(OutcomeUnknownError, match=r"call commit\(\) again"):
             tx.commit()
@@ -265,7 +265,7 @@ class TestExactlyOnce:
 
     def test_one_of_a_call_that_made_the_transaction_can_be_asked_again_too(self, blocking, fake):
         blocking.put("a", "k", 1)
-        fake.nodes[0].will("Commit", LoseAnswer(grpc.StatusCode.UNKNOWN))
+        fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError, match="this error's `transaction`") as raised:
             blocking.put("a", "k", 2)
         copy = pickle.loads(pickle.dumps(raised.value))
@@ -274,7 +274,7 @@ class TestExactlyOnce:
         assert fake.state.commit_ts == 2
 
     def test_an_unknown_outcome_in_a_block_is_raised_as_a_transaction_error(self, impatient, fake):
-        all_times(fake.nodes[0], "Commit", LoseAnswer(grpc.StatusCode.UNKNOWN), times=1)
+        all_times(fake.nodes[0], "Commit", DropResponse(grpc.StatusCode.UNKNOWN), times=1)
         with pytest.raises(TransactionError) as caught, impatient.begin_transaction() as tx:
             tx.write("a", "k", 1)
         assert isinstance(caught.value, OutcomeUnknownError)
@@ -283,7 +283,7 @@ class TestExactlyOnce:
         self, impatient, fake
     ):
         tx = impatient.begin_transaction()
-        fake.nodes[0].will("Commit", LoseAnswer(grpc.StatusCode.UNKNOWN))
+        fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError):
             tx.commit()
         put(impatient)
@@ -329,7 +329,7 @@ class TestExactlyOnce:
         assert tx.commit() == 2
 
     def test_what_is_added_after_a_definite_refusal_is_committed_too(self, client, fake):
-        fake.nodes[0].will("Commit", Refuse(common.REASON_STORAGE_FULL))
+        fake.nodes[0].script("Commit", Reject(common.REASON_STORAGE_FULL))
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
         with pytest.raises(TransactionAbortedError):
@@ -341,7 +341,7 @@ class TestExactlyOnce:
 
     def test_a_full_disk_is_told_at_once(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", Refuse(common.REASON_STORAGE_FULL))
+        fake.nodes[0].script("Commit", Reject(common.REASON_STORAGE_FULL))
         with pytest.raises(TransactionAbortedError) as caught:
             put(client)
         assert isinstance(caught.value.cause, StorageFullError)
@@ -385,7 +385,7 @@ class TestAForgottenClient:
 
     def test_it_does_not_when_an_attempt_is_in_doubt(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", LoseAnswer(), Refuse(common.REASON_OP_ID_EXPIRED))
+        fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(OutcomeUnknownError, match="read what it was to write") as raised:
             put(client)
         assert raised.value.is_final
@@ -393,7 +393,7 @@ class TestAForgottenClient:
 
     def test_the_next_one_is_not_in_doubt_for_the_same_reason(self, client, fake):
         put(client)
-        fake.nodes[0].will("Commit", LoseAnswer(), Refuse(common.REASON_OP_ID_EXPIRED))
+        fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(OutcomeUnknownError):
             put(client)
         before = {client_id for client_id, _ in fake.state.receipts}
@@ -401,7 +401,7 @@ class TestAForgottenClient:
         assert {client_id for client_id, _ in fake.state.receipts} - before
 
     def test_a_cluster_that_forgets_at_once_is_an_error(self, client, fake):
-        all_times(fake.nodes[0], "Commit", Refuse(common.REASON_OP_ID_EXPIRED))
+        all_times(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(TransactionAbortedError, match="too old"):
             put(client)
         assert fake.nodes[0].count("Commit") == 4
@@ -410,7 +410,7 @@ class TestAForgottenClient:
 class TestNeverTwice:
     def test_a_change_of_members_is_not_repeated_when_its_effect_is_unknown(self, client, fake):
         client.get_state("a", "k")
-        fake.nodes[0].will("RemoveMember", LoseAnswer())
+        fake.nodes[0].script("RemoveMember", DropResponse())
         with pytest.raises(StatehouseError, match="may or may not"):
             client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
@@ -423,15 +423,15 @@ class TestNeverTwice:
         assert fake.removed == ["n3"]
 
     def test_a_change_of_members_goes_on_behind_a_removed_node(self, client, fake):
-        refusal = Refuse(common.REASON_REMOVED, "was removed")
-        fake.nodes[0].will("AddMember", refusal)
+        refusal = Reject(common.REASON_REMOVED, "was removed")
+        fake.nodes[0].script("AddMember", refusal)
         assert [step.phase for step in client.cluster.add_member("p")][-1] == "voting"
-        fake.nodes[0].will("RemoveMember", refusal)
+        fake.nodes[0].script("RemoveMember", refusal)
         client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
     def test_an_interrupted_addition_says_that_it_is_unfinished(self, client, fake):
-        fake.nodes[0].will("AddMember", BreakAfter(1))
+        fake.nodes[0].script("AddMember", BreakAfter(1))
         steps = client.cluster.add_member("p")
         assert next(steps).phase == "catching_up"
         with pytest.raises(UnavailableError, match="may still go on"):
@@ -454,9 +454,9 @@ class TestManyThreads:
                 except TransactionAbortedError:
                     outcomes[tx.txn_id] = 0
 
-        steps = [LoseAnswer(), None, Break(), None, None, Refuse(common.REASON_OVERLOADED)]
+        steps = [DropResponse(), None, Break(), None, None, Reject(common.REASON_OVERLOADED)]
         for node in fake.nodes:
-            node.will("Commit", *steps * 20)
+            node.script("Commit", *steps * 20)
         with connect(fake.url, timeout=60) as client:
             threads = [threading.Thread(target=work, args=(client, n)) for n in range(8)]
             for thread in threads:
@@ -490,7 +490,7 @@ class TestManyThreads:
 
         with connect(fake.nodes[0].address, timeout=60) as client:
             put(client)
-            fake.nodes[0].will("Commit", *[Stall(after=True)] * 12)
+            fake.nodes[0].script("Commit", *[Stall(after=True)] * 12)
             threads = [threading.Thread(target=work, args=(client,)) for _ in range(12)]
             for thread in threads:
                 thread.start()

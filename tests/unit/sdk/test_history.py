@@ -24,7 +24,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
-from tests.fakes.scripted_session import ScriptedSession, lost, refused
+from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 
 def version(number, commit_ts=None):
@@ -39,7 +39,7 @@ def page(*versions, served_at=100):
 
 def versions_of(session, **options):
     request = requests.build(wire.VersionsRequest, namespace="n", agent_id="a", key="k", **options)
-    return [told.version for told in session.told(history.versions(session, request))]
+    return [told.version for told in session.collect(history.versions(session, request))]
 
 
 class TestVersions:
@@ -51,14 +51,14 @@ class TestVersions:
             ]
         )
         assert versions_of(session) == [1, 2, 3, 4]
-        assert [asked.after_version for asked in session.asked["Versions"]] == [0, 2]
+        assert [asked.after_version for asked in session.requests["Versions"]] == [0, 2]
 
     def test_newest_first_they_go_on_downwards(self):
         session = ScriptedSession(
             Versions=[[page(version(4), version(3)), lost()], [page(version(2))]]
         )
         assert versions_of(session, newest_first=True) == [4, 3, 2]
-        assert session.asked["Versions"][1].after_version == 3
+        assert session.requests["Versions"][1].after_version == 3
 
     def test_versions_made_meanwhile_are_left_out(self):
         session = ScriptedSession(
@@ -83,7 +83,7 @@ class TestVersions:
             ]
         )
         assert versions_of(session, limit=3) == [1, 2, 3]
-        assert session.asked["Versions"][1].limit == 1
+        assert session.requests["Versions"][1].limit == 1
 
     def test_a_reached_limit_asks_no_more(self):
         session = ScriptedSession(Versions=[[page(version(1), version(2)), lost()]])
@@ -95,8 +95,8 @@ class TestVersions:
             Versions=[[page(version(1)), lost()], [page(version(2))]],
         )
         assert versions_of(session, **requests.span(None, "then", None)) == [1, 2]
-        assert [asked.end.commit_ts for asked in session.asked["Versions"]] == [30, 30]
-        assert session.asked["Resolve"][0].at.label == "then"
+        assert [asked.end.commit_ts for asked in session.requests["Versions"]] == [30, 30]
+        assert session.requests["Resolve"][0].at.label == "then"
 
     def test_it_raises_when_nothing_answers(self, monkeypatch):
         session = ScriptedSession(Versions=[lost() for _ in range(1000)])
@@ -121,19 +121,19 @@ def watched(session, after, **options):
     """What a watch tells until its script breaks for good."""
     request = requests.watch("n", "a", "", after, stale=False)
     plan = replay.events(session, request, from_now=after is None, **options)
-    told = session.told(plan, ends=(PointOutOfRangeError,))
+    told = session.collect(plan, ends=(PointOutOfRangeError,))
     return [item if isinstance(item, Progress) else item.commit_ts for item in told]
 
 
-END = refused(PointOutOfRangeError("the end of the script"))
+END = rejected(PointOutOfRangeError("the end of the script"))
 
 
 class TestWatch:
     def test_it_goes_on_behind_the_last_event(self):
         session = ScriptedSession(Replay=[[events(3), events(5), lost()], [events(5, 7), END]])
         assert watched(session, 2) == [3, 5, 7]
-        assert [asked.start.commit_ts for asked in session.asked["Replay"]] == [3, 6]
-        assert all(asked.follow for asked in session.asked["Replay"])
+        assert [asked.start.commit_ts for asked in session.requests["Replay"]] == [3, 6]
+        assert all(asked.follow for asked in session.requests["Replay"])
 
     def test_from_the_beginning_only_what_was_trimmed_before_is_passed_over(self):
         session = ScriptedSession(
@@ -141,19 +141,19 @@ class TestWatch:
             Replay=[[events(3), lost()], [events(9), lost()], [events(12), END]],
         )
         assert watched(session, 0) == [3, 9, 12]
-        assert [asked.what_is_left for asked in session.asked["Replay"]] == [True, True, False]
+        assert [asked.what_is_left for asked in session.requests["Replay"]] == [True, True, False]
 
     def test_what_is_told_to_be_empty_is_not_asked_for_again(self):
         session = ScriptedSession(Replay=[[events(3), empty(40), lost()], [events(41), END]])
         assert watched(session, 2) == [3, 41]
-        assert session.asked["Replay"][1].start.commit_ts == 41
+        assert session.requests["Replay"][1].start.commit_ts == 41
 
     def test_without_a_point_it_begins_now(self):
         session = ScriptedSession(
             Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=[[events(10), END]]
         )
         assert watched(session, None) == [10]
-        (asked,) = session.asked["Replay"]
+        (asked,) = session.requests["Replay"]
         # Nothing that is trimmed from now on may be left out in silence.
         assert (asked.start.commit_ts, asked.what_is_left) == (10, False)
 
@@ -161,16 +161,18 @@ class TestWatch:
         resolved = wire.ResolveResponse(commit_ts=9)
         session = ScriptedSession(Resolve=[resolved], Replay=[[events(10), END]])
         request = requests.watch("n", "a", "", None, stale=True)
-        session.told(replay.events(session, request, from_now=True), ends=(PointOutOfRangeError,))
-        assert session.asked["Resolve"][0].consistency == common.CONSISTENCY_STALE
+        session.collect(
+            replay.events(session, request, from_now=True), ends=(PointOutOfRangeError,)
+        )
+        assert session.requests["Resolve"][0].consistency == common.CONSISTENCY_STALE
 
     def test_the_last_are_sought_again_only_if_it_broke_off_while_seeking(self):
         answers = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
         session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=answers)
         plan = replay.events(session, requests.replay("n", "a", last=1, follow=True))
-        told = session.told(plan, ends=(PointOutOfRangeError,))
+        told = session.collect(plan, ends=(PointOutOfRangeError,))
         assert [event.commit_ts for event in told] == [8, 9]
-        _, again, after = session.asked["Replay"]
+        _, again, after = session.requests["Replay"]
         assert (again.last, after.last, after.start.commit_ts) == (1, 0, 8)
 
     def test_when_a_node_ends_the_stream_the_next_has_the_whole_timeout(self, monkeypatch):
@@ -209,9 +211,9 @@ class TestReplayBounds:
             Replay=[[events(3), lost()], [events(5)]],
         )
         request = requests.replay("n", "a", None, "then")
-        told = session.told(replay.events(session, request))
+        told = session.collect(replay.events(session, request))
         assert [event.commit_ts for event in told] == [3, 5]
-        assert [asked.end.commit_ts for asked in session.asked["Replay"]] == [7, 7]
+        assert [asked.end.commit_ts for asked in session.requests["Replay"]] == [7, 7]
 
 
 # -- Proofs of extension
@@ -253,7 +255,7 @@ class TestProofOfExtension:
     def test_a_longer_history_is_an_extension(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
         assert proving(session, OLD).commit_ts == 6
-        (asked,) = session.asked["Replay"]
+        (asked,) = session.requests["Replay"]
         assert (asked.start.commit_ts, asked.end.commit_ts, asked.proof_only) == (3, 6, True)
         assert (asked.namespace, asked.agent_id) == ("", "")
 
@@ -266,7 +268,7 @@ class TestProofOfExtension:
             Resolve=[at(6)], Replay=[[*messages(*LINKS[2:4]), lost()], messages(*LINKS[4:])]
         )
         assert proving(session, OLD).commit_ts == 6
-        assert session.asked["Replay"][1].start.commit_ts == 5
+        assert session.requests["Replay"][1].start.commit_ts == 5
 
     @pytest.mark.parametrize(
         ("told", "bad"),
@@ -321,13 +323,13 @@ class TestProofOfExtension:
 
 
 class TestVerify:
-    def told(self, session, address=None):
+    def collect(self, session, address=None):
         request = requests.verify("n", "", 0)
-        return session.told(history.verify(session, request, address))
+        return session.collect(history.verify(session, request, address))
 
     def test_it_tells_each_step_with_the_node_that_took_it(self):
         steps = [wire.VerifyResponse(events=1), wire.VerifyResponse(events=2, finished=True)]
-        told = self.told(ScriptedSession(Verify=[steps]), "127.0.0.1:9")
+        told = self.collect(ScriptedSession(Verify=[steps]), "127.0.0.1:9")
         assert [(one.events, one.finished, one.address) for one in told] == [
             (1, False, "127.0.0.1:9"),
             (2, True, "127.0.0.1:9"),
@@ -336,24 +338,24 @@ class TestVerify:
 
     def test_a_fault_is_told_and_not_raised(self):
         step = wire.VerifyResponse(events=2, bad_commit_ts=3, fault="why", finished=True)
-        (told,) = self.told(ScriptedSession(Verify=[[step]]))
+        (told,) = self.collect(ScriptedSession(Verify=[[step]]))
         assert (told.ok, told.bad_commit_ts, told.fault) == (False, 3, "why")
         assert told.to_dict()["ok"] is False
 
     def test_without_an_address_it_skips_a_node_that_is_down(self):
         session = ScriptedSession(Verify=[[lost()], [wire.VerifyResponse(finished=True)]])
-        (result,) = self.told(session)
+        (result,) = self.collect(session)
         assert result.ok
 
     def test_a_named_node_that_is_down_is_an_error(self):
         with pytest.raises(UnavailableError):
-            self.told(ScriptedSession(Verify=[[lost()]]), "127.0.0.1:9")
+            self.collect(ScriptedSession(Verify=[[lost()]]), "127.0.0.1:9")
 
     def test_a_check_that_ends_without_a_verdict_is_an_error(self):
         with pytest.raises(UnavailableError, match="ended the stream"):
-            self.told(ScriptedSession(Verify=[[wire.VerifyResponse(events=1)]]))
+            self.collect(ScriptedSession(Verify=[[wire.VerifyResponse(events=1)]]))
 
     def test_a_node_that_is_lost_is_not_asked_on_elsewhere(self):
         session = ScriptedSession(Verify=[[wire.VerifyResponse(events=1), lost()]])
         with pytest.raises(UnavailableError):
-            self.told(session)
+            self.collect(session)

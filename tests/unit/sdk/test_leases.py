@@ -13,7 +13,7 @@ from statehouse.models.leases import HeldLease
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.scripted_session import ScriptedSession, lost, refused
+from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_lease_whose_answer_came_late_is_renewed_before_anybody_relies_on_it(c
 
 
 def test_a_lease_that_ended_before_its_answer_came_is_taken_anew(clock):
-    ended = refused(LeaseLostError("has ended"))
+    ended = rejected(LeaseLostError("has ended"))
     session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), ended, done(9)])
     lease = lease_of(2)
     session.run(leases.take(session, lease, 30))
@@ -66,7 +66,7 @@ def test_a_lease_that_ended_before_its_answer_came_is_taken_anew(clock):
 
 
 def test_who_waits_for_a_lease_longer_than_for_a_call_gets_over_a_lost_leader(clock):
-    held = refused(LeaseHeldError("held"))
+    held = rejected(LeaseHeldError("held"))
     waits = [lost(), state.WaitForLeaseResponse(ended=True)]
     session = SlowSession(clock, 0.1, 0.1, Commit=[held, done(7)], WaitForLease=waits)
     lease = lease_of(10)
@@ -82,7 +82,7 @@ def test_a_lease_whose_taker_is_interrupted_is_given_back(clock):
     )
     with pytest.raises(KeyboardInterrupt):
         session.run(leases.take(session, lease, 30))
-    sent, again, ended = session.asked["Commit"]
+    sent, again, ended = session.requests["Commit"]
     assert sent == again
     assert (ended.operations[0].mark.lease.ttl_us, ended.preconditions[0].lease) == (0, 7)
     with pytest.raises(LeaseLostError, match="not held"):

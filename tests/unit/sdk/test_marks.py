@@ -19,7 +19,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import Quota, Statehouse
-from tests.fakes.scripted_session import ScriptedSession, lost, refused
+from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 STATUS = [cluster.StatusResponse()]
 DONE = state.CommitResponse(commit_ts=50, versions=[1])
@@ -40,8 +40,8 @@ class TestLabels:
     def test_without_a_point_it_names_now(self):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
         assert self.set_label(session) == 9
-        assert not session.asked["Resolve"][0].HasField("at")
-        (operation,) = session.asked["Commit"][0].operations
+        assert not session.requests["Resolve"][0].HasField("at")
+        (operation,) = session.requests["Commit"][0].operations
         assert (operation.agent_id, operation.mark.label.commit_ts) == ("a", 9)
 
     def test_the_empty_beginning_has_no_label(self):
@@ -55,13 +55,13 @@ class TestLabels:
 
     def test_what_a_commit_is_refused_for_is_raised_as_it_is(self):
         session = ScriptedSession(
-            Status=STATUS, Resolve=[resolved(9)], Commit=[refused(InvalidRequestError("no"))]
+            Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(InvalidRequestError("no"))]
         )
         with pytest.raises(InvalidRequestError, match="no"):
             self.set_label(session)
 
     def test_the_deletion_of_none_says_so(self):
-        session = ScriptedSession(Status=STATUS, Commit=[refused(LabelNotFoundError("none"))])
+        session = ScriptedSession(Status=STATUS, Commit=[rejected(LabelNotFoundError("none"))])
         with pytest.raises(LabelNotFoundError):
             session.run(labels.delete_label(session, transaction(), "a", "then"))
 
@@ -82,13 +82,13 @@ class TestForks:
         point = self.forked(session, "then")
         assert (point.agent_id, point.parent_id, point.commit_ts) == ("b", "a", 9)
         assert point.forked_at == 50
-        assert session.asked["Resolve"][0].agent_id == "a"
-        (operation,) = session.asked["Commit"][0].operations
+        assert session.requests["Resolve"][0].agent_id == "a"
+        (operation,) = session.requests["Commit"][0].operations
         assert (operation.agent_id, operation.mark.fork.parent_id) == ("b", "a")
 
     def test_an_agent_that_exists_is_refused(self):
         session = ScriptedSession(
-            Status=STATUS, Resolve=[resolved(9)], Commit=[refused(AgentExistsError("there"))]
+            Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(AgentExistsError("there"))]
         )
         with pytest.raises(AgentExistsError):
             self.forked(session)

@@ -11,7 +11,7 @@ from statehouse._session import streams
 from statehouse.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
 from statehouse_proto.v2 import common_pb2 as common
 
-from tests.fakes.fake_cluster import Break, BreakAfter, Refuse, Stall
+from tests.fakes.fake_cluster import Break, BreakAfter, Reject, Stall
 from tests.helpers.waiting import eventually
 
 
@@ -95,16 +95,16 @@ class TestBounds:
 
 class TestFailures:
     @pytest.mark.parametrize(
-        "step", [BreakAfter(4), Break(), Refuse(common.REASON_NO_LEADER)], ids=repr
+        "step", [BreakAfter(4), Break(), Reject(common.REASON_NO_LEADER)], ids=repr
     )
     def test_a_broken_replay_goes_on_where_it_was(self, ten, fake, step):
-        fake.nodes[0].will("Replay", step, step)
+        fake.nodes[0].script("Replay", step, step)
         assert numbers(ten.replay("a")) == list(range(1, 11))
 
     def test_a_limit_holds_across_a_break(self, ten, fake):
-        fake.nodes[0].will("Replay", BreakAfter(4))
+        fake.nodes[0].script("Replay", BreakAfter(4))
         assert numbers(ten.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
-        fake.nodes[0].will("Replay", BreakAfter(3))
+        fake.nodes[0].script("Replay", BreakAfter(3))
         assert numbers(ten.replay("a", limit=3)) == [1, 2, 3]
 
     def test_none_of_them_is_none_and_not_all(self, ten):
@@ -116,16 +116,16 @@ class TestFailures:
         assert numbers(ten.replay("a", 10**9)) == []
 
     def test_the_last_so_many_hold_across_a_break(self, ten, fake):
-        fake.nodes[0].will("Replay", BreakAfter(2))
+        fake.nodes[0].script("Replay", BreakAfter(2))
         assert numbers(ten.replay("a", last=5)) == [6, 7, 8, 9, 10]
 
     def test_a_broken_list_is_started_anew(self, ten, fake):
-        fake.nodes[0].will("ListKeys", BreakAfter(2))
+        fake.nodes[0].script("ListKeys", BreakAfter(2))
         assert len(ten.list_keys("a")) == 10
 
     def test_the_timeout_bounds_a_scan(self, ten, fake):
         ten._session.timeout_s = 0.5
-        fake.nodes[0].will("Scan", Stall())
+        fake.nodes[0].script("Scan", Stall())
         began_s = time.monotonic()
         with pytest.raises(DeadlineExceededError):
             ten.scan_prefix("a", "k")
@@ -134,7 +134,7 @@ class TestFailures:
 
     def test_a_stalled_replay_is_left(self, ten, fake, monkeypatch):
         monkeypatch.setattr(streams, "STREAM_S_MAX", 0.3)
-        fake.nodes[0].will("Replay", Stall())
+        fake.nodes[0].script("Replay", Stall())
         assert numbers(ten.replay("a")) == list(range(1, 11))
 
     def test_a_slow_reader_misses_nothing(self, ten, fake, monkeypatch):

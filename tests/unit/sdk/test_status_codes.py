@@ -11,7 +11,7 @@ from statehouse.errors import OutcomeUnknownError, StatehouseError
 from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import errors
-from tests.fakes.fake_cluster import Break, FakeCluster, Refuse
+from tests.fakes.fake_cluster import Break, FakeCluster, Reject
 from tests.helpers.blocking_adapter import BlockingAdapter
 
 REASONS = [number for number in common.Reason.values() if number]
@@ -69,7 +69,7 @@ def test_only_availability_and_doubt_are_tried_again(table):
 def test_a_read_raises_the_class_of_the_reason(lone, hasty, patient, reason):
     client = hasty if status_codes.REASONS[reason].retry else patient
     lone.nodes[0]._scripts.clear()
-    lone.nodes[0].will("Get", *[Refuse(reason, "in its own words")] * 50)
+    lone.nodes[0].script("Get", *[Reject(reason, "in its own words")] * 50)
     with pytest.raises(status_codes.REASONS[reason].error, match="in its own words"):
         client.get_state("a", "k")
 
@@ -79,7 +79,7 @@ def test_a_read_raises_the_class_of_the_reason(lone, hasty, patient, reason):
 def test_a_commit_raises_a_transaction_error_for_every_reason(lone, hasty, patient, reason):
     client = hasty if status_codes.REASONS[reason].retry else patient
     lone.nodes[0]._scripts.clear()
-    lone.nodes[0].will("Commit", *[Refuse(reason)] * 50)
+    lone.nodes[0].script("Commit", *[Reject(reason)] * 50)
     with pytest.raises(errors.TransactionError) as caught:
         client.begin_transaction().commit()
     if status_codes.REASONS[reason].certainty is Certainty.NONE:
@@ -93,7 +93,7 @@ CODES = [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK]
 def test_a_bare_code_raises_its_class_and_never_an_error_of_grpc(lone, hasty, patient, code):
     client = hasty if status_codes.CODES[code].retry else patient
     lone.nodes[0]._scripts.clear()
-    lone.nodes[0].will("Get", *[Break(code)] * 50)
+    lone.nodes[0].script("Get", *[Break(code)] * 50)
     with pytest.raises(StatehouseError) as caught:
         client.get_state("a", "k")
     if code not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
@@ -123,7 +123,7 @@ def test_details_that_are_not_ours_are_ignored():
 
 def test_an_unknown_reason_of_a_newer_server_goes_by_its_code(lone, hasty):
     lone.nodes[0]._scripts.clear()
-    lone.nodes[0].will("Get", *[Refuse(999)] * 50)
+    lone.nodes[0].script("Get", *[Reject(999)] * 50)
     with pytest.raises(errors.UnavailableError):
         hasty.get_state("a", "k")
 

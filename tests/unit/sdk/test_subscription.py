@@ -20,9 +20,9 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.scripted_session import ScriptedSession, lost, refused
+from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
-MOVED = refused(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
+MOVED = rejected(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
 FORGOTTEN = FailedAttempt(
     OutcomeUnknownError("too old"), False, Certainty.ATTEMPT, needs_new_op_id=True
 )
@@ -57,7 +57,7 @@ class TestTheBeginning:
     def test_a_cursor_that_exists_is_taken_where_it_stands(self):
         session, reader = existing()
         assert (reader.position, reader.version) == (5, 3)
-        assert session.asked["Commit"] == []
+        assert session.requests["Commit"] == []
 
     def test_a_new_name_is_written_down_at_once(self):
         session = ScriptedSession(
@@ -68,7 +68,7 @@ class TestTheBeginning:
         )
         reader = begun(session)
         assert (reader.position, reader.version) == (8, 1)
-        mark = cursor_of(session.asked["Commit"][0])
+        mark = cursor_of(session.requests["Commit"][0])
         assert (mark.cursor.name, mark.cursor.through, mark.cursor.agent_id) == ("c", 8, "a")
         assert (mark.if_version, mark.if_version_given) == (0, True)
 
@@ -76,7 +76,7 @@ class TestTheBeginning:
         gone = wire.GetCursorResponse(cursor=wire.Cursor(name="c", version=4))
         session = ScriptedSession(Status=BIRTH * 9, GetCursor=[gone], Commit=[done(5)])
         assert begun(session, start=0).version == 5
-        assert cursor_of(session.asked["Commit"][0]).if_version == 4
+        assert cursor_of(session.requests["Commit"][0]).if_version == 4
 
     def test_who_comes_second_takes_what_the_first_made(self):
         session = ScriptedSession(
@@ -98,13 +98,13 @@ class TestAcknowledging:
         assert session.run(reader._acknowledge_event(session, 7)) == 7
         event = ReplayEvent("t", 9, [])
         assert session.run(reader._acknowledge_event(session, event)) == 9
-        marks = [cursor_of(request) for request in session.asked["Commit"]]
+        marks = [cursor_of(request) for request in session.requests["Commit"]]
         assert [(mark.if_version, mark.cursor.through) for mark in marks] == [(3, 7), (4, 9)]
 
     def test_what_is_acknowledged_already_stays_so(self):
         session, reader = existing()
         assert session.run(reader._acknowledge_event(session, 4)) == 5
-        assert session.asked["Commit"] == []
+        assert session.requests["Commit"] == []
 
     def test_another_reader_is_noticed(self):
         session, reader = existing(MOVED)
@@ -120,7 +120,7 @@ class TestAcknowledging:
             session.run(reader._acknowledge_event(session, 7))
         monkeypatch.setattr(session, "deadline_s", deadline_s)
         assert session.run(reader._acknowledge_event(session, 9)) == 9
-        first, again, last = session.asked["Commit"]
+        first, again, last = session.requests["Commit"]
         assert first.op_id.sequence == again.op_id.sequence
         assert cursor_of(last).if_version == 4
 
@@ -129,7 +129,7 @@ class TestAcknowledging:
         with pytest.raises(KeyboardInterrupt):
             session.run(reader._acknowledge_event(session, 7))
         assert session.run(reader._acknowledge_event(session, 9)) == 9
-        first, again, last = session.asked["Commit"]
+        first, again, last = session.requests["Commit"]
         assert first.op_id.sequence == again.op_id.sequence
         assert cursor_of(last).if_version == 4
 
@@ -141,10 +141,10 @@ class TestAcknowledging:
             session.run(reader._acknowledge_event(session, 7))
         assert raised.value.is_final
         assert session.run(reader._acknowledge_event(session, 7)) == 7
-        assert cursor_of(session.asked["Commit"][-1]).if_version == 3
+        assert cursor_of(session.requests["Commit"][-1]).if_version == 3
 
     def test_a_point_that_is_refused_leaves_it_as_it_was(self):
-        session, reader = existing(refused(InvalidRequestError("future")), done(4))
+        session, reader = existing(rejected(InvalidRequestError("future")), done(4))
         with pytest.raises(InvalidRequestError, match="future"):
             session.run(reader._acknowledge_event(session, 999))
         assert session.run(reader._acknowledge_event(session, 7)) == 7
@@ -173,7 +173,7 @@ class TestInATransaction:
         assert reader.position == 5
         session.run(tx._commit(session))
         assert (reader.position, reader.version) == (7, 4)
-        operation = session.asked["Commit"][0].operations[1]
+        operation = session.requests["Commit"][0].operations[1]
         assert (operation.namespace, operation.agent_id) == ("n", "")
 
     def test_it_does_not_move_with_what_is_dropped(self):
@@ -192,7 +192,7 @@ class TestInATransaction:
         tx.acknowledge(reader, 3)
         session.run(tx._commit(session))
         assert (reader.position, reader.version) == (9, 5)
-        marks = [one.mark.cursor.through for one in session.asked["Commit"][0].operations]
+        marks = [one.mark.cursor.through for one in session.requests["Commit"][0].operations]
         assert marks == [7, 9]
 
     def test_another_reader_is_noticed(self):
@@ -206,7 +206,7 @@ class TestInATransaction:
 
     def test_another_conflict_is_told_as_what_it_is(self):
         other = Conflict("n", "b", "cursor c", 1, actual_version=2)
-        session, reader = existing(refused(ConflictError("no", (other,))))
+        session, reader = existing(rejected(ConflictError("no", (other,))))
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         with pytest.raises(ConflictError) as raised:

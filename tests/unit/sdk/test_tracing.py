@@ -18,7 +18,7 @@ from statehouse.errors import ConflictError, OutcomeUnknownError
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.fake_cluster import BreakAfter, LoseAnswer, Refuse
+from tests.fakes.fake_cluster import BreakAfter, DropResponse, Reject
 
 SECRET = "what-nobody-may-see"
 
@@ -95,7 +95,7 @@ def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
 def test_the_attempts_that_failed_are_events_of_the_one_span(traced, fake, spans):
     traced.put("scout", "goal", 1)
     fake.elect(fake.nodes[1])
-    fake.nodes[1].will("Get", Refuse(common.REASON_OVERLOADED, SECRET))
+    fake.nodes[1].script("Get", Reject(common.REASON_OVERLOADED, SECRET))
     spans()
     assert traced.get("scout", "goal") == 1
     (span,) = spans()
@@ -109,7 +109,7 @@ def test_a_replay_is_one_span_however_often_it_breaks_and_following_is_none(trac
     for number in range(3):
         traced.put("scout", "goal", number)
     spans()
-    fake.nodes[0].will("Replay", BreakAfter(1))
+    fake.nodes[0].script("Replay", BreakAfter(1))
     assert len(list(traced.replay("scout"))) == 3
     (span,) = spans()
     assert span.name == "search_memory"
@@ -152,7 +152,7 @@ def test_a_commit_sent_again_is_the_same_commit(connect, fake, spans, giving_up)
         client.put("scout", "goal", 1)
         spans()
         for node in fake.nodes:
-            node.will("Commit", *[LoseAnswer()] * 50)
+            node.script("Commit", *[DropResponse()] * 50)
         tx = client.begin_transaction()
         tx.write("scout", "goal", 2)
         with giving_up(), pytest.raises(OutcomeUnknownError):
