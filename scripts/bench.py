@@ -96,17 +96,17 @@ def _missing() -> dict[str, str]:
     return {name: reason for name, reason in reasons.items() if reason}
 
 
-def measure(arguments: argparse.Namespace, folder: Path) -> Results:
+def measure(arguments: argparse.Namespace, directory: Path) -> Results:
     """Run the whole benchmark."""
     plan = _plan(arguments)
     left_out = _missing()
     selected = arguments.only or list(SERVERS)
     servers = {
-        name: SERVERS[name](folder / name)
+        name: SERVERS[name](directory / name)
         for name in SERVERS
         if name in selected and name not in left_out
     }
-    results = Results(machine.describe(folder), _settings(plan))
+    results = Results(machine.describe(directory), _settings(plan))
     results.left_out = {name: reason for name, reason in left_out.items() if name in selected}
     for name, reason in results.left_out.items():
         _log(f"{name} is skipped: {reason}")
@@ -137,9 +137,9 @@ def _measure_failovers(
         server.stop()
 
 
-def measure_mixed(quick: bool, folder: Path) -> None:
+def measure_mixed(quick: bool, directory: Path) -> None:
     """Print the mixed-load measurements and their bounds."""
-    server = statehouse.Server(folder / "mixed")
+    server = statehouse.Server(directory / "mixed")
     try:
         server.start()
         mixed.fill(server.address)
@@ -178,12 +178,12 @@ def show(results: Results, arguments: argparse.Namespace) -> None:
 @contextlib.contextmanager
 def _temporary_directory(parent: Path | None) -> Iterator[Path]:
     """Yield a temporary directory that the postgres user can traverse."""
-    folder = Path(tempfile.mkdtemp(prefix="bench-", dir=parent))
-    folder.chmod(0o711)
+    directory = Path(tempfile.mkdtemp(prefix="bench-", dir=parent))
+    directory.chmod(0o711)
     try:
-        yield folder
+        yield directory
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def _log(line: str) -> None:
@@ -204,11 +204,11 @@ def main() -> int:
     # Stop the servers on SIGTERM as well.
     signal.signal(signal.SIGTERM, _interrupt)
     try:
-        with _temporary_directory(arguments.directory) as folder:
+        with _temporary_directory(arguments.directory) as directory:
             if arguments.mixed:
-                measure_mixed(arguments.quick, folder)
+                measure_mixed(arguments.quick, directory)
                 return 0
-            results = measure(arguments, folder)
+            results = measure(arguments, directory)
     except (BenchmarkError, ClusterError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1

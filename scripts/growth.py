@@ -7,6 +7,7 @@
     scripts/growth.py trim [--events 200000]           # commits while heartbeats are trimmed
     scripts/growth.py join [--events 2000000]          # a new member catches up by snapshot
     scripts/growth.py load [--callers 1 64 256]        # CPU time per commit, three nodes
+    scripts/growth.py overheads                        # CPU time of the CLI and a metrics scrape
 
 Stores under --directory are reused. Results are printed as they are measured, and --json FILE saves
 them. Exits with 1 and lists the violations if a bound is exceeded.
@@ -41,6 +42,7 @@ from scripts.growth import (  # noqa: E402  # as above
     clusters,
     costs,
     interference,
+    overheads,
     starting,
     trimming,
 )
@@ -52,19 +54,18 @@ _BACKED_UP_VALUE_BYTES = 4000
 Measurements = list[tuple[str, Any]]
 
 
-def _costs(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+def _costs(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
     measurements: Measurements = []
     latencies: list[client_latency.Latencies] = []
     violations: list[str] = []
     for events in sorted(arguments.events or [50_000, 5_000_000]):
-        cluster = clusters.populated(folder / f"grown-{events}", events)
+        cluster = clusters.populated(directory / f"grown-{events}", events)
         scratch = cluster.folder / "scratch"
         cpu_costs = costs.measure(cluster.node(1).data / "state", scratch)
         shutil.rmtree(scratch)
         try:
             started = starting.start(cluster)
             latencies.append(client_latency.measure(cluster.node(1).client_address))
-            violations += bounds.cli(starting.cli_cpu_s(cluster.node(1).client_address))
         finally:
             cluster.stop()
         violations += bounds.start(started)
@@ -98,9 +99,9 @@ def _under_load(
     return measurements, violations
 
 
-def _replay(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+def _replay(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
     events = (arguments.events or [300_000])[0]
-    cluster = clusters.populated(_copy(folder, events), events)
+    cluster = clusters.populated(_copy(directory, events), events)
 
     def measure(callers: int) -> Any:
         return interference.measure(cluster, callers=callers, seconds=5.0, rounds=3)
@@ -110,22 +111,22 @@ def _replay(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, 
     )
 
 
-def _backup(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+def _backup(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
     events = (arguments.events or [250_000])[0]
-    cluster = clusters.populated(_copy(folder, events, _BACKED_UP_VALUE_BYTES), events)
+    cluster = clusters.populated(_copy(directory, events, _BACKED_UP_VALUE_BYTES), events)
 
     def measure(callers: int) -> Any:
-        return interference.back_up(cluster, folder / "backup", callers)
+        return interference.back_up(cluster, directory / "backup", callers)
 
     return _under_load(cluster, arguments.callers or (16, 64), measure, bounds.backup)
 
 
-def _trim(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+def _trim(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
     events = (arguments.events or [200_000])[0]
     # The simulated clock advances one second per group, and the last hour is retained.
     group = min(200, events // 7200)
     options: dict[str, Any] = {"group": group, "writer": trimming.Heartbeats()}
-    cluster = clusters.populated(_copy(folder, events, name="beats", **options), events)
+    cluster = clusters.populated(_copy(directory, events, name="beats", **options), events)
 
     def measure(callers: int) -> Any:
         return trimming.measure(cluster, callers=callers, seconds=5.0, rounds=3)
@@ -135,9 +136,9 @@ def _trim(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, li
     )
 
 
-def _join(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+def _join(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
     events = (arguments.events or [2_000_000])[0]
-    cluster = clusters.populated(_copy(folder, events), events)
+    cluster = clusters.populated(_copy(directory, events), events)
     measurements: Measurements = []
     violations: list[str] = []
     with clusters.running(cluster):
@@ -149,8 +150,8 @@ def _join(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, li
     return measurements, violations
 
 
-def _load(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
-    cluster = LocalCluster(folder / "loaded", nodes=3, base_port=0)
+def _load(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+    cluster = LocalCluster(directory / "loaded", nodes=3, base_port=0)
     measurements: Measurements = []
     try:
         cluster.start()
@@ -163,13 +164,23 @@ def _load(folder: Path, arguments: argparse.Namespace) -> tuple[Measurements, li
     return measurements, []
 
 
+def _overheads(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements, list[str]]:
+    result = overheads.measure(directory / "overheads")
+    print(result, flush=True)
+    return [("one node", result)], list(bounds.overheads(result))
+
+
 def _copy(
-    folder: Path, events: int, value_bytes: int = VALUE_BYTES, name: str = "grown", **options: Any
+    directory: Path,
+    events: int,
+    value_bytes: int = VALUE_BYTES,
+    name: str = "grown",
+    **options: Any,
 ) -> Path:
     """Copy a populated store, so that adding members leaves the original unchanged."""
-    copy = folder / "joined"
+    copy = directory / "joined"
     shutil.rmtree(copy, ignore_errors=True)
-    source = clusters.populated(folder / f"{name}-{events}", events, value_bytes, **options)
+    source = clusters.populated(directory / f"{name}-{events}", events, value_bytes, **options)
     shutil.copytree(source.folder, copy)
     return copy
 
@@ -181,6 +192,7 @@ _MEASURES = {
     "trim": _trim,
     "join": _join,
     "load": _load,
+    "overheads": _overheads,
 }
 
 
@@ -196,12 +208,12 @@ def main() -> int:
     )
     parser.add_argument("--json", type=Path, help="save the results to this file")
     arguments = parser.parse_args()
-    folder = arguments.directory or Path(tempfile.mkdtemp(prefix="growth-"))
+    directory = arguments.directory or Path(tempfile.mkdtemp(prefix="growth-"))
     try:
-        measurements, violations = _MEASURES[arguments.measure](folder, arguments)
+        measurements, violations = _MEASURES[arguments.measure](directory, arguments)
     finally:
         if arguments.directory is None:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
     if arguments.json:
         result = [
             {"case": case, "type": type(m).__name__, **_as_dict(m)} for case, m in measurements

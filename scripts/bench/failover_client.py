@@ -24,12 +24,12 @@ async def run(system: str, addresses: str) -> None:
     """Commit until standard input closes."""
     module = importlib.import_module(f"scripts.bench.clients.{system}")
     acknowledged_s: list[float] = []
-    ended = asyncio.Event()
-    asyncio.get_running_loop().add_reader(sys.stdin, ended.set)
+    stopped = asyncio.Event()
+    asyncio.get_running_loop().add_reader(sys.stdin, stopped.set)
     async with module.FailoverClient(addresses) as client:
 
         async def caller(number: int) -> None:
-            while not ended.is_set():
+            while not stopped.is_set():
                 await client.commit(f"failover/{number}", value_of(SMALL_BYTES))
                 if not acknowledged_s:
                     print("committed", flush=True)

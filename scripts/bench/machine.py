@@ -12,13 +12,14 @@ SYNCS = 200
 SYNC_BYTES = 4096
 
 
-def describe(folder: Path) -> dict[str, str]:
+def describe(directory: Path) -> dict[str, str]:
     """Describe the CPUs, memory, operating system and the disk that holds the directory."""
+    sync_us = _sync_us(directory)
     return {
         "CPUs": f"{os.cpu_count()} x {_cpu_model()}",
         "memory": f"{_memory_bytes() / 2**30:.0f} GiB",
         "system": f"Linux {platform.release()}, Python {platform.python_version()}",
-        "disk": f"{_file_system(folder)}, fdatasync of 4 KiB: {_sync_us(folder):.0f} us (median)",
+        "disk": f"{_file_system(directory)}, fdatasync of 4 KiB: {sync_us:.0f} us (median)",
     }
 
 
@@ -33,16 +34,16 @@ def _memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def _file_system(folder: Path) -> str:
+def _file_system(directory: Path) -> str:
     """Return the type of the file system that contains the directory."""
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
-    resolved = folder.resolve()
+    resolved = directory.resolve()
     parents = [fields for fields in mounts if resolved.is_relative_to(fields[1])]
     return max(parents, key=lambda fields: len(fields[1]))[2] if parents else "unknown"
 
 
-def _sync_us(folder: Path) -> float:
-    probe = folder / "sync"
+def _sync_us(directory: Path) -> float:
+    probe = directory / "sync"
     took_us = []
     with probe.open("wb", buffering=0) as file:
         for _ in range(SYNCS):

@@ -39,16 +39,16 @@ STYLE = {
 BARS_WIDTH = 0.8
 
 
-def draw(results: Results, folder: Path) -> list[Path]:
+def draw(results: Results, directory: Path) -> list[Path]:
     """Draw every plot for which there are results; return the files."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     drawn = []
     pyplot.switch_backend("svg")
     with pyplot.rc_context(STYLE):
         for name, plot in PLOTS.items():
             figure, axes = pyplot.subplots()
             if plot(results, axes):
-                path = folder / f"{name}.svg"
+                path = directory / f"{name}.svg"
                 # Omit the date so that the file changes only when the results do.
                 figure.savefig(path, metadata={"Date": None})
                 drawn.append(path)

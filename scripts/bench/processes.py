@@ -28,13 +28,13 @@ def cpu_s(pids: list[int]) -> float:
 
 def _all_processes() -> tuple[dict[int, int], dict[int, int]]:
     parents, used_ticks = {}, {}
-    for folder in Path("/proc").glob("[0-9]*"):
+    for directory in Path("/proc").glob("[0-9]*"):
         try:
             # The command name may contain any character, so parse after its closing parenthesis.
-            fields = (folder / "stat").read_text().rpartition(")")[2].split()
+            fields = (directory / "stat").read_text().rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
             continue
-        pid = int(folder.name)
+        pid = int(directory.name)
         parents[pid] = int(fields[1])
         used_ticks[pid] = int(fields[11]) + int(fields[12])
     return parents, used_ticks

@@ -175,9 +175,9 @@ def _median(name: str, ratios: list[float]) -> None:
 
 
 def main(selected: list[str]) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)
-        server = postgresql.Server(Path(folder) / "postgresql")
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        server = postgresql.Server(Path(directory) / "postgresql")
         server.start()
         try:
             for nodes in (1, 3):

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 from scripts.growth.clusters import Join
 from scripts.growth.interference import BackupImpact, ReplayImpact
+from scripts.growth.overheads import Overheads
 from scripts.growth.starting import Start
 from scripts.growth.trimming import TrimImpact
 
 COST_FACTOR_MAX = 1.5
 START_S_MAX = 5.0
-CLI_CPU_S_MAX = 0.8
+CLI_CPU_MS_MAX = 800.0
+SCRAPE_CPU_MS_MAX = 5.0
 IDLE_MEMORY_MIB_MAX = 250.0
 SLOWED_MAX = 0.30
 JOIN_MEGABYTES_PER_SECOND_MIN = 50.0
@@ -34,9 +36,11 @@ def start(result: Start) -> Iterator[str]:
         yield f"the idle node uses {result.memory_mib:.0f} MiB, more than {IDLE_MEMORY_MIB_MAX:.0f}"
 
 
-def cli(cpu_s: float) -> Iterator[str]:
-    if cpu_s > CLI_CPU_S_MAX:
-        yield f"statehousectl used {cpu_s:.2f} s of CPU time, more than {CLI_CPU_S_MAX}"
+def overheads(result: Overheads) -> Iterator[str]:
+    if result.cli_ms > CLI_CPU_MS_MAX:
+        yield f"statehousectl used {result.cli_ms:.0f} ms of CPU, more than {CLI_CPU_MS_MAX:g}"
+    if result.scrape_ms > SCRAPE_CPU_MS_MAX:
+        yield f"a scrape used {result.scrape_ms:.1f} ms of CPU, more than {SCRAPE_CPU_MS_MAX:g}"
 
 
 def slowdown(result: ReplayImpact | BackupImpact | TrimImpact) -> float:

@@ -37,22 +37,22 @@ class Join(NamedTuple):
 
 
 def populated(
-    folder: Path, events: int, value_bytes: int = VALUE_BYTES, **options: Any
+    directory: Path, events: int, value_bytes: int = VALUE_BYTES, **options: Any
 ) -> LocalCluster:
     """Return a stopped single-node cluster with `events` events, reusing an existing store.
 
     `options` are passed to `grow`.
     """
-    cluster = LocalCluster(folder, nodes=1, base_port=0)
-    marker = folder / "grown.json"
+    cluster = LocalCluster(directory, nodes=1, base_port=0)
+    marker = directory / "grown.json"
     if not marker.exists():
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
         layout = {"nodes": 1, "base_port": cluster.base_port}
-        (folder / "cluster.json").write_text(json.dumps(layout))
+        (directory / "cluster.json").write_text(json.dumps(layout))
         grow(cluster.node(1), events, value_bytes=value_bytes, **options)
         marker.write_text(json.dumps({"events": events}))
     elif json.loads(marker.read_text())["events"] != events:
-        raise ValueError(f"{folder} holds a store of another size; choose another folder")
+        raise ValueError(f"{directory} holds a store of another size; choose another folder")
     return cluster
 
 

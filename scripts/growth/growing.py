@@ -54,10 +54,10 @@ def grow(
 
 
 @contextmanager
-def bootstrapped(folder: Path, bounds: Bounds) -> Iterator[InProcessNode]:
+def bootstrapped(directory: Path, bounds: Bounds) -> Iterator[InProcessNode]:
     """Yield an in-process single-node cluster."""
     with _consensus(
-        folder / "data", {"name": "n1", "bounds": bounds}, seconds=3600
+        directory / "data", {"name": "n1", "bounds": bounds}, seconds=3600
     ) as in_process_node:
         yield in_process_node
 

@@ -18,6 +18,6 @@ def memory_mib(pid: int) -> float:
     return float(psutil.Process(pid).memory_info().rss) / 2**20
 
 
-def tree_bytes(folder: Path) -> int:
+def tree_bytes(directory: Path) -> int:
     """Return the total size of the files under a directory."""
-    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())

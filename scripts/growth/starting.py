@@ -1,10 +1,7 @@
-"""Measures the startup time of a node and of the CLI, and a node's idle memory."""
+"""Measures a node's startup time and idle memory."""
 
 from __future__ import annotations
 
-import resource
-import subprocess
-import sys
 import time
 from typing import NamedTuple
 
@@ -37,16 +34,3 @@ def start(cluster: LocalCluster) -> Start:
     seconds = time.monotonic() - began
     time.sleep(_SETTLED_S)
     return Start(seconds, memory_mib(pid))
-
-
-def cli_cpu_s(address: str) -> float:
-    """Return the lowest CPU time of `statehousectl version` in ten runs."""
-
-    def run() -> float:
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        command = [sys.executable, "-m", "statehouse.cli", "--url", address, "version"]
-        subprocess.run(command, stdout=subprocess.DEVNULL, check=True, timeout=60)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-    return min(run() for _ in range(10))

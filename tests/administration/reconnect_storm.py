@@ -76,9 +76,9 @@ async def _read_concurrently(address: str, secrets: dict[str, str], count: int) 
         await asyncio.gather(*[channel.close() for channel in channels])
 
 
-def reconnect_after_failover(folder: Path, count: int) -> float:
+def reconnect_after_failover(directory: Path, count: int) -> float:
     """Kill the leader of a new cluster and connect the clients to its successor."""
-    with SecureCluster(folder) as cluster:
+    with SecureCluster(directory) as cluster:
         with cluster.client() as admin:
             admin.put(KEY["agent_id"], KEY["key"], "water")
             first = admin.cluster.status().leader_name
@@ -98,14 +98,14 @@ def main() -> int:
     arguments = parser.parse_args()
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    folder = arguments.directory or Path(tempfile.mkdtemp(prefix="statehouse-reconnect-"))
-    folder.mkdir(parents=True, exist_ok=True)
-    served_s = reconnect_after_failover(folder, arguments.connections)
+    directory = arguments.directory or Path(tempfile.mkdtemp(prefix="statehouse-reconnect-"))
+    directory.mkdir(parents=True, exist_ok=True)
+    served_s = reconnect_after_failover(directory, arguments.connections)
     report = {"connections": arguments.connections, "served_s": round(served_s, 2)}
-    (folder / "report.json").write_text(json.dumps(report))
+    (directory / "report.json").write_text(json.dumps(report))
     print(f"{arguments.connections} clients were served within {served_s:.1f} s")
     if arguments.directory is None:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return 0
 
 

@@ -89,8 +89,8 @@ class Node:
 class Site:
     """All machines. `members` should serve; `strays` were removed but are still running."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
         self.base_port = free_base_port(MACHINES)
         self.members: dict[str, Node] = {}
         self.strays: list[Node] = []

@@ -32,10 +32,10 @@ WRITERS = 2
 WRITES_WITHIN_S = 30.0
 
 
-def run_steps(folder: Path, walk: Iterator[Step], rng: Random) -> list[str]:
+def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
     """Bootstrap three nodes, apply the steps, and return their names."""
     done: list[str] = []
-    site = Site(folder)
+    site = Site(directory)
     try:
         site.bootstrap(3)
         with Statehouse(site.endpoints, timeout=60) as client:
@@ -78,16 +78,16 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--directory", type=Path)
     arguments = parser.parse_args()
-    folder = arguments.directory or Path(tempfile.mkdtemp(prefix="statehouse-administration-"))
-    folder.mkdir(parents=True, exist_ok=True)
+    directory = arguments.directory or Path(tempfile.mkdtemp(prefix="statehouse-administration-"))
+    directory.mkdir(parents=True, exist_ok=True)
     until_s = time.monotonic() + arguments.minutes * 60
     rng = random.Random(arguments.seed)
-    print(f"seed {arguments.seed}, in {folder}", flush=True)
-    done = run_steps(folder, at_random(random.Random(arguments.seed), until_s), rng)
-    (folder / "report.json").write_text(json.dumps({"steps": len(done)}))
+    print(f"seed {arguments.seed}, in {directory}", flush=True)
+    done = run_steps(directory, at_random(random.Random(arguments.seed), until_s), rng)
+    (directory / "report.json").write_text(json.dumps({"steps": len(done)}))
     print(f"{len(done)} steps: {', '.join(done)}")
     if arguments.directory is None:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return 0
 
 

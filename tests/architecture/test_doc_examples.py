@@ -51,13 +51,13 @@ def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     ran = markdown.run(
         snippets(page),
-        folder=tmp_path,
+        directory=tmp_path,
         environment=os.environ,
         replacements=dict.fromkeys(EXAMPLE_ENDPOINTS, cluster.endpoints),
     )
     assert ran > 0, f"{page} has no runnable example"
 
 
-@pytest.mark.parametrize("snippet", NOT_RUN, ids=lambda snippet: snippet.place)
+@pytest.mark.parametrize("snippet", NOT_RUN, ids=lambda snippet: snippet.location)
 def test_example_is_skipped_with_a_reason(snippet):
     pytest.skip(snippet.not_run)

@@ -47,7 +47,7 @@ class Node:
     """A node. `process` is None while the node is not supposed to run."""
 
     number: int
-    folder: Path
+    directory: Path
     joins: bool
     process: subprocess.Popen[bytes] | None = None
     paused: bool = False
@@ -88,13 +88,15 @@ class Node:
 class Cluster:
     """Nodes by number, from 1. The initial members bootstrap the cluster; later nodes join."""
 
-    def __init__(self, folder: Path, initial_members: int, network: Network, mutant: str) -> None:
+    def __init__(
+        self, directory: Path, initial_members: int, network: Network, mutant: str
+    ) -> None:
         self.network = network
         self.violations: list[str] = []
-        self._folder = folder
+        self._directory = directory
         self._mutant = mutant
         self._initial_members = range(1, initial_members + 1)
-        self.endpoints_file = folder / "directory"
+        self.endpoints_file = directory / "endpoints"
         """The file from which new clients read the node addresses."""
         self.nodes: dict[int, Node] = {}
         self.removed: list[Node] = []
@@ -113,11 +115,11 @@ class Cluster:
 
     def spare(self) -> Node:
         """Create a node with a new name and an empty disk, ready to join."""
-        last = max([int(path.name[1:]) for path in self._folder.glob("n[0-9]*")], default=0)
+        last = max([int(path.name[1:]) for path in self._directory.glob("n[0-9]*")], default=0)
         return self._make(last + 1, joins=True)
 
     def _make(self, number: int, *, joins: bool) -> Node:
-        node = Node(number, self._folder / f"n{number}", joins)
+        node = Node(number, self._directory / f"n{number}", joins)
         node.data.mkdir(parents=True)
         if number % SMALL_DISK_EVERY == 0:
             command("mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", node.name, str(node.data))

@@ -61,14 +61,16 @@ WARM_UP_OPERATIONS = 300
 class Nemesis:
     """Injects faults into a cluster and records them in `injected`."""
 
-    def __init__(self, cluster: Cluster, seed: int, kinds: tuple[str, ...], folder: Path) -> None:
+    def __init__(
+        self, cluster: Cluster, seed: int, kinds: tuple[str, ...], directory: Path
+    ) -> None:
         self.injected: list[InjectedFault] = []
         self._cluster = cluster
         self._kinds = [BY_KIND[kind] for kind in kinds] if kinds else list(KINDS)
         self._seed = seed
-        self._log = (folder / "faults.jsonl").open("w", buffering=1)
-        self._recorder = history.Recorder(folder / "history-nemesis.jsonl")
-        self._progress = history.Progress(folder)
+        self._log = (directory / "faults.jsonl").open("w", buffering=1)
+        self._recorder = history.Recorder(directory / "history-nemesis.jsonl")
+        self._progress = history.Progress(directory)
         self._probes = 0
         self._began_s = time.monotonic()
 

@@ -27,11 +27,17 @@ CLIENTS_END_TIMEOUT_S = 60.0
 class Clients:
     """The client processes."""
 
-    def __init__(self, cluster: Cluster, folder: Path, seed: int, rate: float) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, seed: int, rate: float) -> None:
         self._running = [
             subprocess.Popen(
                 [
-                    *(sys.executable, "-m", "tests.chaos.workload", cluster.endpoints_file, folder),
+                    *(
+                        sys.executable,
+                        "-m",
+                        "tests.chaos.workload",
+                        cluster.endpoints_file,
+                        directory,
+                    ),
                     *(f"p{number}", str(CLIENTS_EACH), str(seed), str(rate / CLIENT_PROCESSES)),
                 ],
                 stdin=subprocess.PIPE,
@@ -58,9 +64,9 @@ class Clients:
 def run(arguments: argparse.Namespace) -> verdict.Verdict:
     """Run the test. Misbehavior of the cluster is reported as violations, not raised."""
     sandbox.prepare()
-    folder: Path = arguments.directory
-    cluster = Cluster(folder, arguments.nodes, Network(), arguments.mutant)
-    nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), folder)
+    directory: Path = arguments.directory
+    cluster = Cluster(directory, arguments.nodes, Network(), arguments.mutant)
+    nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), directory)
     problems: list[str] = []
     logs: verdict.Logs = {}
     began_s = time.monotonic()
@@ -68,7 +74,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         for node in cluster.members:
             cluster.start(node)
         nemesis.wait_recovered()
-        clients = Clients(cluster, folder, arguments.seed, arguments.rate)
+        clients = Clients(cluster, directory, arguments.seed, arguments.rate)
         try:
             nemesis.wait_busy()
             nemesis.run(arguments.minutes * 60, arguments.faults_min, arguments.operations_min)
@@ -84,7 +90,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         nemesis.close()
     lasted_s = time.monotonic() - began_s
     problems += cluster.violations
-    return verdict.evaluate(folder, nemesis.injected, logs, problems, lasted_s)
+    return verdict.evaluate(directory, nemesis.injected, logs, problems, lasted_s)
 
 
 def _settle(cluster: Cluster) -> verdict.Logs:

@@ -51,10 +51,10 @@ PAUSE = InjectedFault("pause", "n1", 2, 3, 0.1, 2 * SECOND_NS, 3 * SECOND_NS)
 LATE = InjectedFault("pause", "n1", 8, 9, 0.1, 8 * SECOND_NS, 9 * SECOND_NS)
 
 
-def evaluate(folder, events, injected=(PAUSE,), other=None, problems=()):
-    write_history(folder / "history-p0.jsonl", [commit(number) for number in range(1, 1001)])
+def evaluate(directory, events, injected=(PAUSE,), other=None, problems=()):
+    write_history(directory / "history-p0.jsonl", [commit(number) for number in range(1, 1001)])
     logs = {"n1": events, "n2": events if other is None else other}
-    return verdict.evaluate(folder, injected, logs, problems, 5.0)
+    return verdict.evaluate(directory, injected, logs, problems, 5.0)
 
 
 EVENTS = [event(number) for number in range(1, 1001)]

@@ -53,17 +53,17 @@ class Verdict:
 
 
 def evaluate(
-    folder: Path,
+    directory: Path,
     injected: Sequence[InjectedFault],
     logs: Logs,
     problems: Iterable[str],
     lasted_s: float,
 ) -> Verdict:
     """Check the recorded histories and the nodes' logs."""
-    operations = history.read_history(sorted(folder.glob("history-*.jsonl")))
+    operations = history.read_history(sorted(directory.glob("history-*.jsonl")))
     operations.sort(key=lambda item: item.called_at_ns)
     events = next(iter(logs.values()), [])
-    violations = [*problems, *_client_errors(folder)]
+    violations = [*problems, *_client_errors(directory)]
     verdict = Verdict(
         operations=len(operations),
         faults=len(injected),
@@ -118,8 +118,8 @@ def _longest_silence_s(operations: Sequence[history.Operation]) -> float:
     return round(max(gaps, default=0) / 1e9, 2)
 
 
-def _client_errors(folder: Path) -> Iterator[str]:
-    for path in sorted(folder.glob("errors-*.txt")):
+def _client_errors(directory: Path) -> Iterator[str]:
+    for path in sorted(directory.glob("errors-*.txt")):
         yield f"{path.name}: {path.read_text()}"
 
 

@@ -62,11 +62,11 @@ def run_client(
 
 
 def main(
-    endpoints_file: Path, folder: Path, name: str, clients: int, seed: int, rate: float
+    endpoints_file: Path, directory: Path, name: str, clients: int, seed: int, rate: float
 ) -> None:
     """Run the clients until standard input closes."""
-    recorder = Recorder(folder / f"history-{name}.jsonl")
-    errors_file = folder / f"errors-{name}.txt"
+    recorder = Recorder(directory / f"history-{name}.jsonl")
+    errors_file = directory / f"errors-{name}.txt"
     stopped = threading.Event()
 
     def run(number: int) -> None:
@@ -92,5 +92,5 @@ def main(
 
 
 if __name__ == "__main__":
-    endpoints_file, folder, name, clients, seed, rate = sys.argv[1:]
-    main(Path(endpoints_file), Path(folder), name, int(clients), int(seed), float(rate))
+    endpoints_file, directory, name, clients, seed, rate = sys.argv[1:]
+    main(Path(endpoints_file), Path(directory), name, int(clients), int(seed), float(rate))

@@ -172,15 +172,15 @@ class Recorder:
 class Progress:
     """Incrementally counts the operations recorded in a directory."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.operations = 0
         self.successes = 0
         """Operations that succeeded."""
-        self._folder = folder
+        self._directory = directory
         self._read_bytes: dict[Path, int] = {}
 
     def refresh(self) -> Self:
-        for path in self._folder.glob("history-*.jsonl"):
+        for path in self._directory.glob("history-*.jsonl"):
             begin = self._read_bytes.get(path, 0)
             with path.open("rb") as file:
                 file.seek(begin)

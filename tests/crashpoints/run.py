@@ -33,13 +33,13 @@ class Outcome:
         return dict(vars(self))
 
 
-def run(folder: Path, seed: int, points: int | None) -> Outcome:
+def run(directory: Path, seed: int, points: int | None) -> Outcome:
     """Run `points` crash points drawn from the seed, or all of them if None.
 
     Two scenarios run concurrently.
     """
     rng = random.Random(seed)
-    node = SingleNode(folder / "measured")
+    node = SingleNode(directory / "measured")
     first_start_calls, restart_calls = node.measure(), node.measure()
     shares = (None, None, None) if points is None else _shares(points)
     series: list[Series] = [
@@ -50,7 +50,7 @@ def run(folder: Path, seed: int, points: int | None) -> Outcome:
     outcome = Outcome()
     with ThreadPoolExecutor(2) as pool:
         running = [
-            pool.submit(scenario, folder, scenario_points)
+            pool.submit(scenario, directory, scenario_points)
             for _, scenario, scenario_points in series
         ]
         for (role, _, _), future in zip(series, running, strict=True):

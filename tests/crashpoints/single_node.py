@@ -30,10 +30,10 @@ POLL_INTERVAL_S = 0.02
 class SingleNode:
     """A single-node cluster whose process is killed at crash points."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._data = folder / "data"
-        folder.mkdir(parents=True)
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._data = directory / "data"
+        directory.mkdir(parents=True)
         self._port = free_base_port(1)
         self._address = f"127.0.0.1:{self._port}"
         self.workload = Workload()
@@ -48,14 +48,14 @@ class SingleNode:
                 process.send_signal(signal.SIGTERM)
             code = process.wait(END_TIMEOUT_S)
         if code not in (0, -signal.SIGKILL):
-            raise RuntimeError(f"the node exited with code {code}: see {self._folder / 'log'}")
+            raise RuntimeError(f"the node exited with code {code}: see {self._directory / 'log'}")
         return code == 0
 
     def measure(self) -> dict[str, int]:
         """Count the system calls of one uninterrupted run."""
-        trace = self._folder / "trace"
+        trace = self._directory / "trace"
         if not self.run_traced(count_options(trace)):
-            raise RuntimeError(f"the node was killed unexpectedly: see {self._folder / 'log'}")
+            raise RuntimeError(f"the node was killed unexpectedly: see {self._directory / 'log'}")
         return count_calls(trace)
 
     def recover_and_check(self) -> tuple[float, list[str]]:
@@ -64,20 +64,20 @@ class SingleNode:
         with self._start([]) as process:
             if not self._wait_for_leadership(process):
                 process.kill()
-                return 0.0, [f"the node did not recover: see {self._folder / 'log'}"]
+                return 0.0, [f"the node did not recover: see {self._directory / 'log'}"]
             reopened_s = time.monotonic() - began_s
             # A new commit settles the unknown ones: it must be ordered after all of them.
             self.workload.run(self._address, 1, lambda: True)
             violations = self.workload.evaluate(self._address)
             process.send_signal(signal.SIGTERM)
             if process.wait(END_TIMEOUT_S) != 0:
-                violations.append(f"the reopened node did not stop: see {self._folder / 'log'}")
+                violations.append(f"the reopened node did not stop: see {self._directory / 'log'}")
         last = max(getattr(item, "commit_ts", 0) for item in self.workload.history)
         return reopened_s, violations + check_disk(self._data, last)
 
     def _start(self, wrapper: list[str]) -> subprocess.Popen[bytes]:
         flags = ["--data", str(self._data), "--listen", self._address]
-        with (self._folder / "log").open("ab") as log:
+        with (self._directory / "log").open("ab") as log:
             return subprocess.Popen(
                 [*wrapper, sys.executable, "-m", "statehouse_server.daemon", *flags],
                 stdin=subprocess.DEVNULL,
@@ -100,11 +100,11 @@ class SingleNode:
         return False
 
 
-def crash_fresh_node(folder: Path, points: list[Point]) -> SeriesResult:
+def crash_fresh_node(directory: Path, points: list[Point]) -> SeriesResult:
     """Crash a new node at each point."""
     results = SeriesResult()
     for point in points:
-        node = SingleNode(folder / str(point).replace(" ", "-"))
+        node = SingleNode(directory / str(point).replace(" ", "-"))
         _crash_at(node, point, results)
         reopened_s, violations = node.recover_and_check()
         results.reopened_s.append(reopened_s)
@@ -112,10 +112,10 @@ def crash_fresh_node(folder: Path, points: list[Point]) -> SeriesResult:
     return results
 
 
-def crash_repeatedly(folder: Path, points: list[Point]) -> SeriesResult:
+def crash_repeatedly(directory: Path, points: list[Point]) -> SeriesResult:
     """Crash one node at each point in turn, checking only every third so recoveries overlap."""
     results = SeriesResult()
-    node = SingleNode(folder / "repeated")
+    node = SingleNode(directory / "repeated")
     node.run_traced(kill_options(FIRST_CRASH))
     for count, point in enumerate(points, 1):
         _crash_at(node, point, results)

@@ -21,10 +21,10 @@ SERVING_CALLS = {"fdatasync": 12, "pwrite64": 12, "write": 30, "sendmsg": 20}
 """The calls that a serving node makes, with a lower bound on their count per workload run."""
 
 
-def crash_one_of_three(folder: Path, points: Sequence[Point]) -> SeriesResult:
+def crash_one_of_three(directory: Path, points: Sequence[Point]) -> SeriesResult:
     """Crash the leader and a follower alternately, and check the history at the end."""
     results = SeriesResult()
-    cluster = LocalCluster(folder / "three", nodes=3, base_port=0)
+    cluster = LocalCluster(directory / "three", nodes=3, base_port=0)
     workload = Workload(COMMIT_TIMEOUT_S)
     cluster.start()
     try:

@@ -34,7 +34,7 @@ for answers in (["north"], []):
 @pytest.mark.usefixtures("commands")
 def test_the_example_does_what_its_page_shows(statehouse):
     page = markdown.snippets("README.md", (EXAMPLE / "README.md").read_text("utf-8"))
-    assert markdown.run(page, folder=EXAMPLE, environment=os.environ, replacements={}) == 4
+    assert markdown.run(page, directory=EXAMPLE, environment=os.environ, replacements={}) == 4
     assert [one.value for one in statehouse.history("ada", "payment")] == [40]
     told = {
         event.metadata.reason for event in statehouse.explain("ada", "payment").commits.values()

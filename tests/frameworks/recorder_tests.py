@@ -406,7 +406,7 @@ def reader(statehouse_server, tmp_path, monkeypatch):
     def read(page, url):
         monkeypatch.setenv("OPENAI_BASE_URL", url)
         snippets = markdown.snippets(page, (ROOT / page).read_text("utf-8"))
-        return markdown.run(snippets, folder=tmp_path, environment=os.environ, replacements={})
+        return markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})
 
     return read
 

@@ -11,18 +11,18 @@ from statehouse_server.core.codec import STORE_FORMAT
 from statehouse_server.node.checkpoint import copy_state
 
 
-async def _parts(store, folder):
-    directory = DataDirectory.open(folder)
+async def _parts(store, directory):
+    data_directory = DataDirectory.open(directory)
     try:
-        settings = ClusterSettings(name="n1", directory=directory)
+        settings = ClusterSettings(name="n1", directory=data_directory)
         return [part async for part in copy_state(store, settings, ()) if part is not None]
     finally:
-        directory.close()
+        data_directory.close()
 
 
-def back_up(store, folder, file, **changes):
-    """Write a full backup of the store to `file`, using `folder` for the checkpoint."""
-    checkpoint, *data = asyncio.run(_parts(store, folder))
+def back_up(store, directory, file, **changes):
+    """Write a full backup of the store to `file`, using `directory` for the checkpoint."""
+    checkpoint, *data = asyncio.run(_parts(store, directory))
     data = b"".join(data)
     with file.open("wb") as out:
         writer, files = Writer(out), []

@@ -18,8 +18,8 @@ LOCAL = ("localhost", "127.0.0.1")
 class Authority:
     """A certificate authority (CA) that signs anything."""
 
-    def __init__(self, folder: Path, pair: KeyPair | None = None) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, pair: KeyPair | None = None) -> None:
+        self.folder = directory
         self.pair = pair or certificates.make_authority(datetime.now(UTC))
 
     def make(
@@ -38,9 +38,9 @@ class Authority:
         made_at = datetime.now(UTC) - timedelta(days=age_days)
         return certificates.make_certificate(self.pair, owner, hosts, made_at, days, key)
 
-    def store(self, folder: str, pair: KeyPair) -> Path:
+    def store(self, directory: str, pair: KeyPair) -> Path:
         """Write a node's certificate directory and return its path."""
-        path = self.folder / folder
+        path = self.folder / directory
         path.mkdir(parents=True, exist_ok=True)
         key = path / "node.key"
         key.touch(0o600)
@@ -63,5 +63,5 @@ class Authority:
 
     def node(self, name: str) -> NodeCertificates:
         """Return valid certificates for the named node."""
-        folder = self.store(name, self.make(f"node/{name}"))
-        return NodeCertificates(folder, name, [], print, print)
+        directory = self.store(name, self.make(f"node/{name}"))
+        return NodeCertificates(directory, name, [], print, print)

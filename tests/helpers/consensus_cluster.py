@@ -101,7 +101,7 @@ class Node:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         name: str,
         peers: dict[str, str],
         *,
@@ -113,8 +113,8 @@ class Node:
         self.peer_address = peers[name]
         self.faults: list[BaseException] = []
         self.lines: list[str] = []
-        self.directory = DataDirectory.open(folder / name)
-        self.machine = WordList(folder / name / "state" / "words.json")
+        self.directory = DataDirectory.open(directory / name)
+        self.machine = WordList(directory / name / "state" / "words.json")
         self.consensus = Consensus(
             ClusterSettings(
                 name=name,
@@ -189,8 +189,8 @@ def free_addresses(count: int) -> list[str]:
 class Cluster:
     """Nodes by name; each can be stopped and restarted with its data directory."""
 
-    def __init__(self, folder: Path, size: int, **bounds: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, size: int, **bounds: int) -> None:
+        self.folder = directory
         self.bounds = bounds
         names = [f"n{number}" for number in range(1, size + 1)]
         self.peers = dict(zip(names, free_addresses(size), strict=True))

@@ -23,13 +23,13 @@ from tests.helpers.peers import Peer, until
 class HostileMember(Peer):
     """Impersonates a stopped node, using its data directory and address."""
 
-    def __init__(self, folder: Path, name: str, address: str) -> None:
-        directory = DataDirectory.open(folder / name)
-        identity = directory.load()
+    def __init__(self, directory: Path, name: str, address: str) -> None:
+        data_directory = DataDirectory.open(directory / name)
+        identity = data_directory.load()
         assert identity is not None
         boots = identity.boots.started("0" * 16, 2**62, 0)
-        directory.store(msgspec.structs.replace(identity, boots=boots))
-        directory.close()
+        data_directory.store(msgspec.structs.replace(identity, boots=boots))
+        data_directory.close()
         self.boots = boots
         self.own_address = address
         port = int(address.rpartition(":")[2])

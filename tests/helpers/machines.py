@@ -47,17 +47,17 @@ def section(heading):
 class Machines:
     """Simulated hosts that share one working directory."""
 
-    def __init__(self, folder, size=3):
-        self.folder = folder
+    def __init__(self, directory, size=3):
+        self.folder = directory
         # Never started; used only to allocate free ports.
-        layout = LocalCluster(folder / "places", nodes=size)
+        layout = LocalCluster(directory / "layout", nodes=size)
         self.nodes = [layout.node(number) for number in range(1, size + 1)]
-        (folder / "starts").write_text(STARTS)
-        bin_folder = Path(sys.executable).parent
+        (directory / "starts").write_text(STARTS)
+        bin_directory = Path(sys.executable).parent
         self.environment = {
             **os.environ,
-            "PATH": f"{bin_folder}{os.pathsep}{os.environ['PATH']}",
-            "BASH_ENV": str(folder / "starts"),
+            "PATH": f"{bin_directory}{os.pathsep}{os.environ['PATH']}",
+            "BASH_ENV": str(directory / "starts"),
             "STATEHOUSE_URL": self.nodes[0].client_address,
         }
         self.replacements = {" &\n": "\n", "/etc/statehouse.toml": "statehouse.toml"}
@@ -71,7 +71,7 @@ class Machines:
         snippets = section(heading)[which]
         executed = markdown.run(
             snippets,
-            folder=self.folder,
+            directory=self.folder,
             environment=self.environment,
             replacements=self.replacements,
         )
@@ -80,7 +80,9 @@ class Machines:
     def run(self, command):
         """Run a shell command like a snippet of the guide."""
         snippet = markdown.Snippet("test", 1, "sh", command)
-        markdown.run([snippet], folder=self.folder, environment=self.environment, replacements={})
+        markdown.run(
+            [snippet], directory=self.folder, environment=self.environment, replacements={}
+        )
 
     def node(self, number, *, joins=False):
         """Return the command-line flags of a node that uses TLS."""
@@ -121,9 +123,9 @@ class Machines:
 
         The working directory is compared because the PID may have been reused.
         """
-        for folder in Path(f"/proc/{pid}/task").glob("*/cwd"):
+        for directory in Path(f"/proc/{pid}/task").glob("*/cwd"):
             with suppress(FileNotFoundError, ProcessLookupError):
-                if folder.readlink() == self.folder:
+                if directory.readlink() == self.folder:
                     return True
         return False
 

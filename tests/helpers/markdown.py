@@ -38,7 +38,7 @@ class Snippet:
     file: str = ""
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         return f"{self.page}:{self.line}"
 
     @property
@@ -83,20 +83,20 @@ class PageFailure(AssertionError):
 def run(
     page: list[Snippet],
     *,
-    folder: Path,
+    directory: Path,
     environment: Mapping[str, str],
     replacements: Mapping[str, str],
 ) -> int:
     """Run a page's snippets and return how many ran; raise PageFailure for the first failure.
 
-    Shell snippets run in `folder` with `environment`. Python snippets run in this process as
+    Shell snippets run in `directory` with `environment`. Python snippets run in this process as
     `__main__`. `replacements` maps text in the page, such as addresses, to the values to use.
     """
     namespace: dict[str, object] = {"__name__": "__main__"}
     ran = 0
     for snippet in page:
         if snippet.file:
-            save([snippet], folder)
+            save([snippet], directory)
             continue
         if not snippet.runs or snippet.not_run:
             continue
@@ -106,18 +106,18 @@ def run(
         if snippet.language == "python":
             _run_python(snippet, code, namespace)
         elif snippet.language == "console":
-            _run_console(snippet, code, folder, environment)
+            _run_console(snippet, code, directory, environment)
         else:
-            _run_shell(snippet, code, folder, environment)
+            _run_shell(snippet, code, directory, environment)
         ran += 1
     return ran
 
 
-def save(page: list[Snippet], folder: Path) -> None:
+def save(page: list[Snippet], directory: Path) -> None:
     """Save the blocks that have a file name."""
     for snippet in page:
         if snippet.file:
-            (folder / snippet.file).write_text(snippet.code, "utf-8")
+            (directory / snippet.file).write_text(snippet.code, "utf-8")
 
 
 def _run_python(snippet: Snippet, code: str, namespace: dict[str, object]) -> None:
@@ -126,23 +126,27 @@ def _run_python(snippet: Snippet, code: str, namespace: dict[str, object]) -> No
     try:
         exec(compile(shifted, snippet.page, "exec"), namespace)
     except Exception as error:
-        raise PageFailure(f"{snippet.place}: {type(error).__name__}: {error}") from error
+        raise PageFailure(f"{snippet.location}: {type(error).__name__}: {error}") from error
 
 
-def _run_console(snippet: Snippet, code: str, folder: Path, environment: Mapping[str, str]) -> None:
+def _run_console(
+    snippet: Snippet, code: str, directory: Path, environment: Mapping[str, str]
+) -> None:
     checker = doctest.OutputChecker()
     flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
     for session in re.split(r"^\$ ", code, flags=re.MULTILINE)[1:]:
         command, _, expected = session.partition("\n")
-        printed = _run_shell(snippet, command, folder, environment)
+        printed = _run_shell(snippet, command, directory, environment)
         if expected.strip() and not checker.check_output(expected.strip(), printed.strip(), flags):
-            raise PageFailure(f"{snippet.place}: {command}\nprints:\n{printed}\nnot:\n{expected}")
+            raise PageFailure(
+                f"{snippet.location}: {command}\nprints:\n{printed}\nnot:\n{expected}"
+            )
 
 
-def _run_shell(snippet: Snippet, code: str, folder: Path, environment: Mapping[str, str]) -> str:
+def _run_shell(snippet: Snippet, code: str, directory: Path, environment: Mapping[str, str]) -> str:
     result = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", code],
-        cwd=folder,
+        cwd=directory,
         env=dict(environment),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -153,6 +157,6 @@ def _run_shell(snippet: Snippet, code: str, folder: Path, environment: Mapping[s
     )
     if result.returncode != 0:
         raise PageFailure(
-            f"{snippet.place}: exit code {result.returncode}\n{code}\n{result.stdout}"
+            f"{snippet.location}: exit code {result.returncode}\n{code}\n{result.stdout}"
         )
     return result.stdout

@@ -154,14 +154,14 @@ def raw_link(
     connection.setblocking(False)
     reader = FrameReader()
     replies: list[bytes] = []
-    ended: list[bool] = []
+    closed: list[bool] = []
 
     def has_reply() -> bool:
         with contextlib.suppress(BlockingIOError):
             data = connection.recv(65536)
             replies.extend(reader.feed(data))
-            ended.extend([True] if not data else [])
-        return bool(replies or ended)
+            closed.extend([True] if not data else [])
+        return bool(replies or closed)
 
     until(has_reply, peer, *others, what="a reply to the hello")
     return connection, decode_reply(replies[0]) if replies else None

@@ -23,15 +23,15 @@ from tests.helpers.waiting import eventually
 class SecureCluster:
     """A context manager that starts the nodes and kills them on exit."""
 
-    def __init__(self, folder, *, nodes=3, clients="tokens", flags=()):
-        self.folder = folder
+    def __init__(self, directory, *, nodes=3, clients="tokens", flags=()):
+        self.folder = directory
         self._clients = clients
         self._flags = flags
-        self._layout = LocalCluster(folder / "nodes", nodes=nodes)
+        self._layout = LocalCluster(directory / "nodes", nodes=nodes)
         self.nodes = [self._layout.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
         now = datetime.now(UTC)
-        self.ca = Authority.create(folder / "secure", hosts, 1, now, 90)
+        self.ca = Authority.create(directory / "secure", hosts, 1, now, 90)
 
     def __enter__(self):
         for node in self.nodes:

@@ -51,7 +51,7 @@ class Fetch(NamedTuple):
 
     leader: str
     download: Download
-    ended: Callable[[Exception | None], None]
+    on_done: Callable[[Exception | None], None]
 
 
 class SnapshotNode:
@@ -86,9 +86,9 @@ class SnapshotNode:
     # -- `Connections`
 
     def fetch(
-        self, leader: str, download: Download, ended: Callable[[Exception | None], None]
+        self, leader: str, download: Download, on_done: Callable[[Exception | None], None]
     ) -> None:
-        self.fetches.append(Fetch(leader, download, ended))
+        self.fetches.append(Fetch(leader, download, on_done))
 
     def serve(self, connection: object, respond: Callable[[bytes], Iterator[bytes]]) -> None:
         raise NotImplementedError
@@ -112,14 +112,14 @@ class SnapshotNode:
 
     def transfer(self, follower: SnapshotNode, frames_max: int | None = None) -> None:
         """Run the follower's download to completion, or disconnect after `frames_max` frames."""
-        _, download, ended = follower.fetches.pop(0)
+        _, download, on_done = follower.fetches.pop(0)
         error: Exception | None = None
         try:
             self._transfer(follower.name, download, frames_max)
         except (OSError, WireError) as raised:
             error = raised
         download.close()
-        ended(error)
+        on_done(error)
 
     def _transfer(self, name: str, download: Download, frames_max: int | None) -> None:
         (request,) = FrameReader().feed(download.open())

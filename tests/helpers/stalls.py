@@ -20,8 +20,8 @@ STALL_S = 0.5
 class StallDetector:
     """Context manager that monitors this process, a directory's disk and some busy processes."""
 
-    def __init__(self, folder: Path, pids: Iterable[int] = ()) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, pids: Iterable[int] = ()) -> None:
+        self._directory = directory
         self._pids = tuple(pids)
         self._longest_s = 0.0
         self._stopped = threading.Event()
@@ -35,7 +35,7 @@ class StallDetector:
     def _watch(self) -> None:
         timeslices: dict[int, int] = {}
         scheduled_at_s: dict[int, float] = {}
-        with tempfile.TemporaryFile(dir=self._folder) as file:
+        with tempfile.TemporaryFile(dir=self._directory) as file:
             is_stopped, before_s = False, time.monotonic()
             while not is_stopped:
                 is_stopped = self._stopped.wait(POLL_INTERVAL_S)
@@ -58,7 +58,7 @@ class StallDetector:
 
 
 def retry_after_stall(
-    folder: Path, action: Callable[[], T], failure: type[Exception]
+    directory: Path, action: Callable[[], T], failure: type[Exception]
 ) -> tuple[T, StallDetector]:
     """Return the result of `action` and the detector that monitored it.
 
@@ -66,7 +66,7 @@ def retry_after_stall(
     `failure` after a stall.
     """
     while True:
-        detector = StallDetector(folder)
+        detector = StallDetector(directory)
         try:
             with detector:
                 return action(), detector

@@ -125,7 +125,7 @@ def test_full_disk_guide(tmp_path):
         eventually(lambda: is_rejected_as_full(client, "another"), timeout_s=WAIT_S)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         environment = {**os.environ, "STATEHOUSE_URL": address, "PATH": path}
-        options = {"folder": tmp_path, "environment": environment, "replacements": {}}
+        options = {"directory": tmp_path, "environment": environment, "replacements": {}}
         assert markdown.run([first], **options)
         (disk / "filler").unlink()
         write_when_possible(client, "another")

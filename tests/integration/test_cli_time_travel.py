@@ -131,9 +131,9 @@ def test_invalid_requests_print_a_one_line_error(ctl, agent_id, commit_timestamp
         ("label", "set", agent_id, "2031-05-01T12:00:00Z"),
         ("label", "delete", agent_id, "no-such-label"),
         ("fork", agent_id, f"{agent_id}-twin"),
-        ("fork", f"{agent_id}-nobody", f"{agent_id}-new"),
+        ("fork", f"{agent_id}-missing", f"{agent_id}-new"),
         ("merge", agent_id, f"{agent_id}-other"),
-        ("cursor", "delete", f"{agent_id}-nobody"),
+        ("cursor", "delete", f"{agent_id}-missing"),
         ("verify", "--file", __file__),
     ):
         result = ctl(*arguments)

@@ -21,7 +21,7 @@ def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     snippets = section("Somebody asks to be forgotten")
-    assert markdown.run(snippets, folder=tmp_path, environment=os.environ, replacements={})
+    assert markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})
 
 
 def test_mistyped_name_is_not_reported_as_erased(agent_id):
@@ -77,8 +77,8 @@ def test_merge_treats_a_key_erased_in_the_target_as_a_conflict():
         assert [change.key for change in merge.written] == ["new"]
 
 
-@pytest.mark.parametrize("wait_s", [0, 30])
-def test_merge_does_not_copy_a_concurrently_erased_value(wait_s):
+@pytest.mark.parametrize("timeout", [0, 30])
+def test_merge_does_not_copy_a_concurrently_erased_value(timeout):
     with Server() as server, server.client() as client, server.client() as other:
         client.put("ours", "plan", 0)
         client.fork("ours", "theirs")
@@ -88,7 +88,7 @@ def test_merge_does_not_copy_a_concurrently_erased_value(wait_s):
 
         def decide(key, base, ours, theirs):
             if other.get("theirs", "name"):
-                other.erase("theirs", key="name", reason="request 4711", timeout=wait_s)
+                other.erase("theirs", key="name", reason="request 4711", timeout=timeout)
             return ours + theirs
 
         merged = client.merge("theirs", "ours", resolve=decide)

@@ -133,12 +133,12 @@ def test_concurrent_starts_launch_the_cluster_once(tmp_path, monkeypatch):
 
 
 def test_directory_records_its_layout_and_rejects_a_different_one(tmp_path):
-    folder = tmp_path / "c"
-    folder.mkdir()
-    (folder / "cluster.json").write_text(json.dumps({"nodes": 3, "base_port": 21000}))
-    assert LocalCluster(folder).endpoints == "127.0.0.1:21000,127.0.0.1:21001,127.0.0.1:21002"
+    directory = tmp_path / "c"
+    directory.mkdir()
+    (directory / "cluster.json").write_text(json.dumps({"nodes": 3, "base_port": 21000}))
+    assert LocalCluster(directory).endpoints == "127.0.0.1:21000,127.0.0.1:21001,127.0.0.1:21002"
     with pytest.raises(ClusterError, match="has nodes 3, not 5"):
-        LocalCluster(folder, nodes=5)
+        LocalCluster(directory, nodes=5)
 
 
 def test_process_counts_as_running_immediately_after_start(tmp_path):
@@ -203,14 +203,14 @@ def test_wipe_rejects_a_directory_without_a_cluster(tmp_path):
 
 
 def test_node_that_exits_on_startup_is_reported(tmp_path, monkeypatch):
-    folder = tmp_path / "c"
-    (folder / "n1").mkdir(parents=True)
+    directory = tmp_path / "c"
+    (directory / "n1").mkdir(parents=True)
     # A file in its place prevents creating the data directory.
-    (folder / "n1" / "data").write_text("")
-    result = _run("start", "--nodes", "1", "--base-port", "0", "--data", folder)
+    (directory / "n1" / "data").write_text("")
+    result = _run("start", "--nodes", "1", "--base-port", "0", "--data", directory)
     assert result.returncode == 1
     assert "n1 ended" in result.stderr
-    assert LocalCluster(folder).node(1).pid() is None
+    assert LocalCluster(directory).node(1).pid() is None
 
 
 def test_a_killed_node_leaves_no_zombie_behind(fresh_cluster):
@@ -229,7 +229,7 @@ def test_environment_settings_do_not_reach_the_nodes(fresh_cluster, monkeypatch)
 
 def test_temporary_cluster_survives_a_kill_and_cleans_up():
     with LocalCluster() as cluster, cluster.client() as client:
-        folder, pids = cluster.folder, [node.pid() for node in cluster.nodes]
+        directory, pids = cluster.folder, [node.pid() for node in cluster.nodes]
         client.transact(lambda tx: tx.write("a", "k", 1))
         eventually(
             lambda: all(
@@ -241,7 +241,7 @@ def test_temporary_cluster_survives_a_kill_and_cleans_up():
         # A stopped process must not block the cleanup.
         os.kill(pids[1], signal.SIGSTOP)
         assert client.get_state("a", "k", stale=True).value == 1
-    assert not folder.exists()
+    assert not directory.exists()
     assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 

@@ -55,13 +55,13 @@ def _files(checkout: Path) -> set[str]:
     return {str(path) for path in paths if not {".venv", "__pycache__"} & set(path.parts)}
 
 
-def _processes_using(folder: Path) -> list[str]:
+def _processes_using(directory: Path) -> list[str]:
     processes = []
     for command_line in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             arguments = command_line.read_bytes()
         except OSError:
             continue
-        if str(folder).encode() in arguments:
+        if str(directory).encode() in arguments:
             processes.append(arguments.decode(errors="replace"))
     return processes

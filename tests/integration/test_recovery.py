@@ -19,14 +19,14 @@ from tests.helpers.waiting import eventually
 COMMITS = 40
 
 
-def fingerprint(folder):
+def fingerprint(directory):
     """Return the modification time and hash of every file under a directory."""
     return {
-        path.relative_to(folder): (
+        path.relative_to(directory): (
             path.stat().st_mtime_ns,
             hashlib.sha256(path.read_bytes()).digest(),
         )
-        for path in folder.rglob("*")
+        for path in directory.rglob("*")
         if path.is_file()
     }
 

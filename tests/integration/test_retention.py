@@ -15,4 +15,4 @@ def test_retention_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     snippets = section("When history takes too much room")
-    assert markdown.run(snippets, folder=tmp_path, environment=os.environ, replacements={})
+    assert markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})

@@ -78,7 +78,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         last_before = client.cluster.status().commit_ts
         upgrade(cluster, 3)
         eventually(lambda: client.cluster.status().level == LEVEL, what="the level raised")
-        first_after = client.put("marks", "raised", True)
+        first_after = client.put("upgrade", "raised", True)
         # The leader may have changed; retrying is safe because the op ID is the same.
         eventually(lambda: write_twice(cluster, 2) == "", what="the new action to be accepted")
         assert client.get("a", "k", namespace="new") == b"abab"
@@ -137,7 +137,7 @@ def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
     replacements = {"/opt/statehouse/bin/pip": "pip", "<checkout or wheel>": "wheel"}
     markdown.run(
         section("Upgrades")[:2],
-        folder=tmp_path,
+        directory=tmp_path,
         environment=environment,
         replacements=replacements,
     )

@@ -176,11 +176,11 @@ CALLERS = {
 }
 
 
-def cluster_ca(machines, folder):
+def cluster_ca(machines, directory):
     """Return a test CA that signs with the cluster's CA key."""
     secure = machines.folder / "secure"
     return Authority(
-        folder, KeyPair((secure / "ca.crt").read_bytes(), (secure / "ca.key").read_bytes())
+        directory, KeyPair((secure / "ca.crt").read_bytes(), (secure / "ca.key").read_bytes())
     )
 
 

@@ -37,10 +37,10 @@ def test_namespace_starts_empty(statehouse, number):
 @pytest.fixture
 def temporary(tmp_path, monkeypatch):
     """A private TMPDIR for this test."""
-    folder = tmp_path / "temporary"
-    folder.mkdir()
-    monkeypatch.setenv("TMPDIR", str(folder))
-    return folder
+    directory = tmp_path / "temporary"
+    directory.mkdir()
+    monkeypatch.setenv("TMPDIR", str(directory))
+    return directory
 
 
 def test_servers_are_isolated_and_clean_up(temporary):

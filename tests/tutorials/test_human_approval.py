@@ -28,10 +28,10 @@ def desk(cluster, agent_id, monkeypatch):
         yield client
 
 
-def _start(folder, name):
+def _start(directory, name):
     return subprocess.Popen(
         [sys.executable, "worker.py", name],
-        cwd=folder,
+        cwd=directory,
         env=os.environ,
         stdout=subprocess.PIPE,
         text=True,

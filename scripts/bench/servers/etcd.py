@@ -21,8 +21,8 @@ class Server:
 
     setup = "3 nodes, defaults: a put is synced on a majority before it is acknowledged"
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         ports = free_ports(2 * NODES)
         self._client_ports, self._peer_ports = ports[:NODES], ports[NODES:]
         self._children: dict[int, Child] = {}
@@ -76,20 +76,20 @@ class Server:
         return [f"{HOST}:{port}" for port in self._client_ports]
 
     def _start(self, number: int) -> None:
-        self._folder.mkdir(exist_ok=True)
+        self._directory.mkdir(exist_ok=True)
         peers = [f"http://{HOST}:{port}" for port in self._peer_ports]
         client = f"http://{HOST}:{self._client_ports[number]}"
         self._children[number] = Child(
             [
                 "etcd",
-                *("--name", f"e{number}", "--data-dir", str(self._folder / f"e{number}")),
+                *("--name", f"e{number}", "--data-dir", str(self._directory / f"e{number}")),
                 *("--listen-client-urls", client, "--advertise-client-urls", client),
                 *("--listen-peer-urls", peers[number]),
                 *("--initial-advertise-peer-urls", peers[number]),
                 "--initial-cluster",
                 ",".join(f"e{other}={peer}" for other, peer in enumerate(peers)),
             ],
-            self._folder / f"e{number}.log",
+            self._directory / f"e{number}.log",
             stop_signal=signal.SIGTERM,
         )
 

@@ -28,7 +28,7 @@ class Server(Protocol):
     setup: str
     """A description of the configuration, for the report."""
 
-    def __init__(self, folder: Path) -> None: ...
+    def __init__(self, directory: Path) -> None: ...
 
     @staticmethod
     def missing() -> str:

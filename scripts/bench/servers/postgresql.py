@@ -30,9 +30,9 @@ class Server:
 
     setup = "1 server, defaults: fsync and synchronous_commit on; no replica"
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._data = folder / "data"
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._data = directory / "data"
         self._user = OWNER if os.geteuid() == 0 else None
         (self._port,) = free_ports(1)
         self._child: Child | None = None
@@ -57,7 +57,7 @@ class Server:
                 *("-D", str(self._data), "-p", str(self._port), "-h", HOST),
                 *("-k", "", "-c", "fsync=on", "-c", "synchronous_commit=on"),
             ],
-            self._folder / "log",
+            self._directory / "log",
             stop_signal=signal.SIGINT,
             user=self._user,
         )
@@ -77,9 +77,9 @@ class Server:
         return [self._child.pid] if self._child is not None else []
 
     def _initialise(self) -> None:
-        self._folder.mkdir(exist_ok=True)
+        self._directory.mkdir(exist_ok=True)
         if self._user is not None:
-            shutil.chown(self._folder, self._user, self._user)
+            shutil.chown(self._directory, self._user, self._user)
         subprocess.run(
             [
                 str(_require_bin_directory() / "initdb"),
@@ -89,7 +89,7 @@ class Server:
             stdout=subprocess.DEVNULL,
             user=self._user,
             group=self._user,
-            cwd=self._folder,
+            cwd=self._directory,
             check=True,
             timeout=INIT_TIMEOUT_S,
         )

@@ -21,8 +21,8 @@ class Server:
 
     setup = "1 server, appendonly yes, appendfsync always, no snapshots; no replica"
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         (self._port,) = free_ports(1)
         self._child: Child | None = None
 
@@ -37,14 +37,14 @@ class Server:
         return next(word.removeprefix("v=") for word in words if word.startswith("v="))
 
     def start(self) -> None:
-        self._folder.mkdir(exist_ok=True)
+        self._directory.mkdir(exist_ok=True)
         self._child = Child(
             [
                 "redis-server",
-                *("--bind", HOST, "--port", str(self._port), "--dir", str(self._folder)),
+                *("--bind", HOST, "--port", str(self._port), "--dir", str(self._directory)),
                 *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
             ],
-            self._folder / "log",
+            self._directory / "log",
             stop_signal=signal.SIGTERM,
         )
         wait_for(self._ready, "Redis to load its data", [self._child])

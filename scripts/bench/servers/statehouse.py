@@ -19,8 +19,8 @@ class Server:
 
     setup = "3 nodes, a commit is synced on a majority before it is acknowledged"
 
-    def __init__(self, folder: Path) -> None:
-        self._cluster = LocalCluster(folder, nodes=NODES, base_port=0)
+    def __init__(self, directory: Path) -> None:
+        self._cluster = LocalCluster(directory, nodes=NODES, base_port=0)
         self._version = ""
 
     @staticmethod

@@ -14,7 +14,7 @@ def page(text: str) -> list[markdown.Snippet]:
 
 def run(text, tmp_path, **replacements):
     return markdown.run(
-        page(text), folder=tmp_path, environment=os.environ, replacements=replacements
+        page(text), directory=tmp_path, environment=os.environ, replacements=replacements
     )
 
 

@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import re
-import time
 
 import pytest
 from statehouse_proto.v2 import state_pb2
@@ -174,23 +173,6 @@ def test_labels_cannot_break_out_of_their_quotes(tmp_path):
         async with serving(tmp_path) as served:
             counted = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
             assert 'statehouse_build_info{version="1\\"} 5\\n\\\\",git_sha="abc"}' in counted
-
-    run(scenario)
-
-
-def test_a_scrape_takes_less_than_5_ms(tmp_path):
-    async def scenario():
-        async with serving(tmp_path) as served:
-            monitor = monitor_of(served)
-            for counts in served.node.counts.methods.values():
-                counts.end("OK", 0)
-
-            def scrape_s():
-                started_s = time.thread_time()
-                monitor._metrics()
-                return time.thread_time() - started_s
-
-            assert min(scrape_s() for _ in range(20)) < 0.005
 
     run(scenario)
 
