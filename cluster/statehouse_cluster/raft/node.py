@@ -172,7 +172,7 @@ class Snapshots(Protocol):
     def offered(self, leader: str, offer: Offer) -> None:
         """Start downloading the offered snapshot, unless that is already in progress."""
 
-    def refuse(self, why: str) -> None:
+    def reject(self, reason: str) -> None:
         """Report to the leader that the last downloaded snapshot cannot be installed."""
 
     def drop_older(self, index: int) -> None:
@@ -1462,7 +1462,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self.machine.install(directory)
         except SnapshotRejectedError as error:
             self._debug("rejected the snapshot at index %d: %s", position.index, error)
-            self._snapshots.refuse(str(error))
+            self._snapshots.reject(str(error))
             return False
         # A crash here leaves the log behind the state machine. The next startup resets the log.
         if self.log.contains(*position):

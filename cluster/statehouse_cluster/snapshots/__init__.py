@@ -1,1 +1,1 @@
-"""Copies the whole state to followers that the log alone cannot bring up."""
+"""Snapshot transfer to followers whose missing log entries have been compacted."""

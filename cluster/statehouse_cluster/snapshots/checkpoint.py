@@ -1,24 +1,19 @@
-"""Reads a leader's checkpoint as one stream of bytes."""
+"""Reads a leader's checkpoint as a single byte stream."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
+from statehouse_cluster.disk.files import Files
+from statehouse_cluster.interfaces import Offer
 from statehouse_cluster.snapshots.messages import CHUNK_BYTES, Manifest, SnapshotFile
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from statehouse_cluster.disk.files import Files
-    from statehouse_cluster.interfaces import Offer
 
 
 class Checkpoint:
-    """A copy of the state in a directory of its own; nobody changes it any more.
+    """An immutable copy of the state in its own directory.
 
-    The constructor reads the sizes of all files and may raise OSError. Any number of threads may
-    call `read` at once.
+    The constructor reads the size of every file and may raise OSError. `read` is thread-safe.
     """
 
     def __init__(self, files: Files, directory: Path, offer: Offer) -> None:
@@ -34,12 +29,12 @@ class Checkpoint:
         )
         self.total_bytes = self.manifest.total_bytes
         self.failure_count = 0
-        """Errors of `read` since it last gave something; kept by who serves it."""
+        """The number of consecutive failed reads. Maintained by `SnapshotTransfer`."""
         self.furthest: dict[str, tuple[int, float]] = {}
-        """The highest offset sent to each follower, and when; kept by who serves it."""
+        """The highest offset sent to each follower, and when. Maintained by `SnapshotTransfer`."""
 
     def read(self, offset_bytes: int) -> Iterator[bytes]:
-        """Everything from a byte of the stream on, in pieces that lie in one file each; OSError."""
+        """Yield the stream from an offset on, in chunks that never span files. Raises OSError."""
         for file in self.manifest.files:
             if offset_bytes >= file.size_bytes:
                 offset_bytes -= file.size_bytes

@@ -1,42 +1,42 @@
-"""Moves snapshots over blocking sockets, each on a thread of its own.
+"""Transfers snapshots over blocking sockets, with one thread per connection.
 
-Thin on purpose: what is sent and stored is decided in transfer.py, where the simulation can reach
-it. Whatever ends a thread is reported, so a transfer never stops without a word.
+Deliberately thin: the logic is in transfer.py, which the simulation also runs. Every exception in a
+thread is passed to a callback, so a transfer cannot fail silently.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Final
 
+from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.network.wire import FrameReader, WireError
+from statehouse_cluster.snapshots.download import Download
 from statehouse_cluster.snapshots.messages import REQUEST_BYTES_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Final
-
-    from statehouse_cluster.network.tls import Stream
-    from statehouse_cluster.snapshots.download import Download
-
+_log = logging.getLogger("statehouse.cluster.snapshots")
 
 SERVED_MAX: Final = 8
-"""Connections that one node serves at once."""
+"""Maximum number of snapshot connections that a node serves concurrently."""
 
-_SOCKET_S: Final = 10.0
-_SEND_S: Final = 60.0
-"""A follower may sync a large file while a piece waits for it."""
+_TIMEOUT_S: Final = 10.0
+_SEND_TIMEOUT_S: Final = 60.0
+"""Longer than other timeouts, because the follower may be syncing a large file."""
 
 _RECEIVE_BYTES: Final = 256 * 1024
 
 
 class SnapshotConnections:
-    """`transfer.Connections` for a node.
+    """The production implementation of `transfer.Connections`.
 
-    connect: opens a connection to a leader for a snapshot id; OSError. wake: has the raft thread
-    look at what has ended. report: gets lines for the log.
+    Args:
+        connect: Opens a connection given the leader's name and a snapshot ID. Raises OSError.
+        wake: Wakes the Raft thread when a download connection has closed.
+        report: Receives log lines.
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class SnapshotConnections:
         self._connect = connect
         self._wake = wake
         self._report = report
-        self._places = threading.BoundedSemaphore(SERVED_MAX)
+        self._slots = threading.BoundedSemaphore(SERVED_MAX)
 
     def fetch(
         self, leader: str, download: Download, ended: Callable[[Exception | None], None]
     ) -> None:
         def job() -> None:
             with closing(self._connect(leader, download.offer.snapshot_id)) as connection:
-                connection.settimeout(_SOCKET_S)
+                connection.settimeout(_TIMEOUT_S)
                 try:
                     connection.sendall(download.open())
                     while not download.is_done:
@@ -71,54 +71,57 @@ class SnapshotConnections:
 
     def serve(self, connection: Stream, respond: Callable[[bytes], Iterator[bytes]]) -> None:
         def job() -> None:
-            connection.settimeout(_SOCKET_S)
+            connection.settimeout(_TIMEOUT_S)
             reader = FrameReader(REQUEST_BYTES_MAX)
             payloads: list[bytes] = []
             while not payloads:
                 payloads = reader.feed(_receive(connection))
-            connection.settimeout(_SEND_S)
+            connection.settimeout(_SEND_TIMEOUT_S)
             for data in respond(payloads[0]):
                 connection.sendall(data)
 
         def end(error: Exception | None) -> None:
             connection.close()
-            self._places.release()
-            # A follower that broke off tells of it itself, and comes back.
-            if not isinstance(error, ConnectionError | TimeoutError | WireError):
-                self._report_error("a snapshot was not sent to its end", error)
+            self._slots.release()
+            # The follower logs a broken connection itself, and reconnects.
+            if isinstance(error, ConnectionError | TimeoutError | WireError):
+                _log.debug("snapshot connection closed: %s", error)
+            else:
+                self._report_error("failed to send a snapshot", error)
 
-        if self._places.acquire(blocking=False):
+        if self._slots.acquire(blocking=False):
             _start("snapshot-serve", job, end)
         else:
+            _log.debug("closing a snapshot connection: %d are already being served", SERVED_MAX)
             connection.close()
 
     def run(self, job: Callable[[], None]) -> None:
-        _start("snapshot-job", job, partial(self._report_error, "an old snapshot was not removed"))
+        _start("snapshot-job", job, partial(self._report_error, "failed to remove an old snapshot"))
 
-    def _report_error(self, what: str, error: Exception | None) -> None:
+    def _report_error(self, message: str, error: Exception | None) -> None:
         if error is not None:
-            self._report(f"{what}: {error or type(error).__name__}")
+            self._report(f"{message}: {error or type(error).__name__}")
 
 
 def _start(name: str, job: Callable[[], None], end: Callable[[Exception | None], None]) -> None:
-    """Runs the job on a thread, then `end` with what it raised."""
+    """Run `job` on a new thread, then call `end` with its exception or None."""
 
     def run() -> None:
         try:
             job()
-        except Exception as error:  # whatever it is, nobody else would hear of it
+        except Exception as error:  # An uncaught exception would end the thread unnoticed.
             end(error)
         else:
             end(None)
 
     try:
         threading.Thread(target=run, name=name, daemon=True).start()
-    except RuntimeError as error:  # there are too many threads
+    except RuntimeError as error:  # There are too many threads.
         end(error)
 
 
 def _receive(connection: Stream) -> bytes:
     data = connection.recv(_RECEIVE_BYTES)
     if not data:
-        raise ConnectionError("the other side closed the connection")
+        raise ConnectionError("connection closed by the peer")
     return data

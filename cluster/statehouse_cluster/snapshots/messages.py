@@ -1,28 +1,24 @@
-"""Encodes and checks what two nodes say while a snapshot travels.
+"""Encodes and validates the messages of a snapshot transfer.
 
-The follower sends one `Request` on each connection. The leader answers with the `Manifest`, then
-with the bytes of all files in that order, from the requested one on. Everything travels in frames
-of network/wire.py, so damage on the way ends the connection and never reaches a file.
+The follower sends one `Request` per connection. The leader replies with the `Manifest`, followed by
+the contents of its files in order, starting at the requested offset. Everything is sent in the
+checksummed frames of network/wire.py, so data corrupted in transit never reaches a file.
 """
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from statehouse_cluster.network.wire import WireError, frame
 
-if TYPE_CHECKING:
-    from typing import Final
-
-
 CHUNK_BYTES: Final = 1024 * 1024
-"""File bytes in one frame, at most."""
+"""Maximum number of file bytes in one frame."""
 
 FILES_MAX: Final = 65_536
-"""Files of one snapshot: 4 TiB in the files of 64 MiB that RocksDB writes."""
+"""Maximum number of files in a snapshot: 4 TiB with RocksDB's 64 MiB files."""
 
 REQUEST_BYTES_MAX: Final = 4096
 PROBLEM_LENGTH_MAX: Final = 300
@@ -38,7 +34,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot consists of; its files travel in this order."""
+    """The files of a snapshot, in the order in which they are sent."""
 
     snapshot_id: str
     files: tuple[SnapshotFile, ...]
@@ -49,45 +45,43 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for everything from a byte on, or tells why this follower cannot store the snapshot."""
+    """Requests the snapshot from an offset on, or reports why the follower cannot store it."""
 
     offset_bytes: int
     problem: str = ""
-    """Printable; with one, the leader sends nothing."""
+    """A printable error message. If it is set, the leader sends nothing."""
 
 
 _T = TypeVar("_T", Manifest, Request)
 
 
 def encode(message: Manifest | Request) -> bytes:
-    """The frame of a message; WireError if it is too large."""
+    """Encode a message as a frame. Raises WireError if it is too large."""
     return frame(msgspec.msgpack.encode(message))
 
 
 def decode_manifest(payload: bytes) -> Manifest:
-    """WireError unless every name is a plain file name, used once, and every size is possible."""
+    """Decode a manifest. Raises WireError for unsafe or duplicate file names and invalid sizes."""
     manifest = _decode(payload, Manifest)
     if len(manifest.files) > FILES_MAX:
-        raise WireError(
-            f"a snapshot has {len(manifest.files)} files, at most {FILES_MAX} are taken"
-        )
+        raise WireError(f"a snapshot has {len(manifest.files)} files; the limit is {FILES_MAX}")
     for file in manifest.files:
         if not _FILE_NAME.fullmatch(file.name):
-            raise WireError(f"{file.name[:50]!r} in a snapshot is no file name")
+            raise WireError(f"invalid file name in a snapshot: {file.name[:50]!r}")
         if not 0 <= file.size_bytes <= _BYTES_MAX:
             raise WireError(f"{file.name} in a snapshot has {file.size_bytes} bytes")
     if len({file.name for file in manifest.files}) != len(manifest.files):
-        raise WireError("a snapshot names a file twice")
+        raise WireError("duplicate file name in a snapshot")
     return manifest
 
 
 def decode_request(payload: bytes) -> Request:
-    """WireError unless the offset is possible and the problem is a short, printable line."""
+    """Decode a request. Raises WireError for an invalid offset or error message."""
     request = _decode(payload, Request)
     if not 0 <= request.offset_bytes <= _BYTES_MAX:
-        raise WireError(f"a snapshot is requested from byte {request.offset_bytes} on")
+        raise WireError(f"invalid snapshot offset {request.offset_bytes}")
     if len(request.problem) > PROBLEM_LENGTH_MAX or not request.problem.isprintable():
-        raise WireError("a follower tells of its problem in more than one printable line")
+        raise WireError("a follower's error message is not a short, printable line")
     return request
 
 
@@ -95,4 +89,4 @@ def _decode(payload: bytes, kind: type[_T]) -> _T:
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"a {kind.__name__} of a snapshot is malformed: {error}") from error
+        raise WireError(f"malformed snapshot {kind.__name__}: {error}") from error

@@ -1,52 +1,50 @@
-"""Decides which snapshot is made, offered, fetched and kept on one node.
+"""Decides which snapshots a node creates, offers, downloads and keeps.
 
-The logic knows no thread, socket or clock of its own, so the simulation runs it as it is:
+Threads, sockets and the clock are injected, so the simulation runs this code unchanged:
 
-    SnapshotTransfer   this file: called by Raft and once a round, on the raft thread
-    Checkpoint         checkpoint.py: a leader's copy of the state as one stream of bytes
-    Download           download.py: bytes in, files and the next request out
-    Connections        what moves the bytes: connections.py with sockets and threads in a node,
-                       events over virtual time in a simulation
+    SnapshotTransfer   this file: called by Raft and on every loop iteration, on the Raft thread
+    Checkpoint         checkpoint.py: the leader's copy of the state, as a byte stream
+    Download           download.py: turns received bytes into files and the next request
+    Connections        moves the bytes: sockets and threads in connections.py, or events in virtual
+                       time in the simulation
 
-A leader offers a snapshot with each heartbeat to a follower whose entries are cut. The follower
-fetches it over a connection of its own; after a break the next offer makes it go on where it was.
-One that cannot store the snapshot says why, is left alone for a while and pins nothing meanwhile.
+With each heartbeat, the leader offers a snapshot to any follower whose next entries were compacted.
+The follower downloads it over a separate connection; if that breaks, the next offer resumes the
+download. A follower that cannot store the snapshot reports why. It then gets no offers for a while,
+and does not prevent log compaction during that time.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from pathlib import Path
+from random import Random
+from typing import Final, NamedTuple, Protocol
 
-from statehouse_cluster.interfaces import Offer
+from statehouse_cluster.disk.files import Files
+from statehouse_cluster.interfaces import Offer, Position, StateMachine
+from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.network.wire import WireError, frame
 from statehouse_cluster.snapshots.checkpoint import Checkpoint
 from statehouse_cluster.snapshots.download import Download
 from statehouse_cluster.snapshots.messages import decode_request, encode
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-    from random import Random
-    from typing import Final
-
-    from statehouse_cluster.disk.files import Files
-    from statehouse_cluster.interfaces import Position, StateMachine
-    from statehouse_cluster.network.tls import Stream
-
+_log = logging.getLogger("statehouse.cluster.snapshots")
 
 IDLE_S: Final = 60.0
-"""A snapshot that no follower used for this long is removed, on either side."""
+"""A snapshot that has been unused for this long is removed, on the leader and on the follower."""
 
 RETRY_S: Final = 1.0
-"""Between two connections for one snapshot, and between two tries to make one."""
+"""Delay before reconnecting for a snapshot, and before retrying to create one."""
 
 PROBLEM_S: Final = 30.0
-"""How long a follower is offered no snapshot after it could not store one."""
+"""How long a follower gets no offers after it has failed to store a snapshot."""
 
 FAILURES_MAX: Final = 3
-"""After this many failed reads in a row a checkpoint is made anew."""
+"""A checkpoint is recreated after this many consecutive failed reads."""
 
 _MIB: Final = 1024 * 1024
 _NEVER: Final = float("-inf")
@@ -60,7 +58,7 @@ class Fetched(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The phase is "preparing" while the leader makes a snapshot for a follower that waits."""
+    """A follower's progress. The phase is "preparing" while it waits for a checkpoint."""
 
     phase: str
     sent_bytes: int
@@ -68,26 +66,26 @@ class Progress(NamedTuple):
 
 
 class Connections(Protocol):
-    """Moves bytes and runs jobs outside the raft thread; no method blocks or raises."""
+    """Moves bytes and runs jobs off the Raft thread. No method blocks or raises."""
 
     def fetch(
         self, leader: str, download: Download, ended: Callable[[Exception | None], None]
     ) -> None:
-        """Serves `download` with one connection to the leader, as its class describes.
+        """Drive `download` over one connection to the leader; see `Download`.
 
-        Calls `ended` once, last, with what ended the connection early.
+        Finally calls `ended` once, with the exception that broke the connection or None.
         """
 
     def serve(self, connection: Stream, respond: Callable[[bytes], Iterator[bytes]]) -> None:
-        """Reads one frame from a follower and sends it all that `respond` makes of its payload."""
+        """Read one frame from a follower, pass it to `respond`, and send all that it yields."""
 
     def run(self, job: Callable[[], None]) -> None:
-        """Runs a job that may take long, such as removing gigabytes."""
+        """Run a slow job, such as removing a large directory."""
 
 
 @dataclass
 class _Follower:
-    """What a leader knows of a follower that needs, or needed, a snapshot."""
+    """The leader's record of a follower that needs or recently needed a snapshot."""
 
     offered_at: float = _NEVER
     used_at: float = _NEVER
@@ -104,17 +102,24 @@ class _Incoming:
     offered_at: float = _NEVER
     retry_at: float = _NEVER
     is_connected: bool = False
-    is_over: bool = False
-    """The leader knows that it cannot be stored: the next offer begins anew."""
+    is_failed: bool = False
+    """The leader was told that the download failed, so the next offer starts a new one."""
     last_line: str = ""
 
 
 class SnapshotTransfer:
-    """The snapshots of one node: at most one that it serves and one that it fetches.
+    """A node's snapshots: at most one being served and one being downloaded.
 
-    outgoing, incoming: existing directories; what an earlier run left there is removed.
-    clock: seconds, monotonic. report: gets lines for the log, on any thread. reserve_bytes: what no
-    snapshot may take of this node's disk.
+    Args:
+        outgoing: An existing directory for checkpoints. Leftovers in it are removed.
+        incoming: An existing directory for downloads. Leftovers in it are removed.
+        files: The file system.
+        machine: The state machine, which creates checkpoints.
+        connections: Moves the bytes.
+        clock: Monotonic time in seconds.
+        randomness: The source of the snapshot IDs' random suffixes.
+        report: Receives log lines, on any thread.
+        reserve_bytes: Free disk space that snapshots must not use.
     """
 
     def __init__(
@@ -143,29 +148,29 @@ class SnapshotTransfer:
         self._checkpoint: Checkpoint | None = None
         self._make_at = _NEVER
         self._problem = ""
-        """Why this node can offer no snapshot."""
+        """Why this node cannot offer a snapshot."""
         self._incoming: _Incoming | None = None
         self._superseded: Path | None = None
         """A partial download. The next one removes it, but only if its leader responds."""
         self._download_count = 0
         self._taken: _Incoming | None = None
-        self._left: dict[Path, float] = {}
-        """What the disk failed to remove, and when to try again."""
+        self._pending_removals: dict[Path, float] = {}
+        """Directories whose removal failed, and when to retry."""
         for directory in (outgoing, incoming):
             for name in files.list_directory(directory):
                 files.remove_tree(directory / name)
 
-    # -- What Raft asks, on a leader
+    # -- Called by Raft on the leader
 
     def offer_for(self, name: str, least: int) -> Offer | None:
-        """The snapshot for a follower whose entries are cut; None while there is none for it.
+        """Return the snapshot to offer to a follower, or None if none is available to it yet.
 
-        One older than `least` is of no use any more: the log no longer goes on from it.
+        A snapshot before index `least` is replaced, because the log no longer continues from it.
         """
         now = self._clock()
         follower = self._followers.setdefault(name, _Follower())
         follower.offered_at = now
-        if now < follower.problem_at + PROBLEM_S or not self._has_room():
+        if now < follower.problem_at + PROBLEM_S or not self._has_disk_space():
             return None
         follower.used_at = now
         if self._checkpoint is not None and self._checkpoint.offer.position.index < least:
@@ -178,44 +183,44 @@ class SnapshotTransfer:
         return self._checkpoint.offer
 
     def forget(self, name: str) -> None:
-        """Gives a node that is added another chance, whatever problem it had."""
+        """Clear a follower's state, including its last error, when it is being added again."""
         self._followers.pop(name, None)
 
     def drop_older(self, index: int) -> None:
-        """Removes the snapshot that this node serves if it was made before entry `index`."""
+        """Remove the snapshot being served if it was created before entry `index`."""
         if self._checkpoint is not None and self._checkpoint.offer.position.index < index:
             self._drop_checkpoint()
 
     def receivers_since(self, since: float) -> list[str]:
-        """The followers that were first offered the snapshot, or got further in it, since then."""
+        """Return the followers that got their first offer or made progress after `since`."""
         furthest = {} if self._checkpoint is None else self._checkpoint.furthest.copy()
         return [name for name, (_, reached_at) in furthest.items() if reached_at > since]
 
     def pinned_index(self) -> int | None:
-        """The log above this index is needed by whoever takes the snapshot in use."""
+        """Return the index of the snapshot in use, if any. The log after it must be retained."""
         if self._checkpoint is None or not self._is_in_use():
             return None
         return self._checkpoint.offer.position.index
 
     def pinned_bytes(self) -> int:
-        """The size of the snapshot in use; 0 without one."""
+        """Return the size of the snapshot in use, or 0."""
         if self._checkpoint is None or not self._is_in_use():
             return 0
         return self._checkpoint.total_bytes
 
-    # -- What Raft asks, on a follower
+    # -- Called by Raft on a follower
 
     def offered(self, leader: str, offer: Offer) -> None:
-        """Fetches what is offered, or goes on after a break."""
+        """Start or resume downloading the offered snapshot."""
         now = self._clock()
         incoming = self._incoming
         if incoming is not None and (incoming.leader, incoming.download.offer) != (leader, offer):
             if incoming.is_connected or incoming.download.is_complete:
-                # The snapshot of an earlier leader is as good, and may be here soon.
+                # An earlier leader's snapshot is just as valid, and may be nearly complete.
                 incoming.offered_at = now
                 return
             incoming = None
-        if incoming is not None and incoming.is_over and now >= incoming.retry_at:
+        if incoming is not None and incoming.is_failed and now >= incoming.retry_at:
             incoming = None
         if incoming is None:
             if self._incoming is not None and self._incoming.download.received_bytes:
@@ -227,14 +232,22 @@ class SnapshotTransfer:
             self._report(f"fetching snapshot {offer.snapshot_id} from {leader}")
         incoming.offered_at = now
         is_waiting = not (
-            incoming.is_connected or incoming.is_over or incoming.download.is_complete
+            incoming.is_connected or incoming.is_failed or incoming.download.is_complete
         )
         if is_waiting and now >= incoming.retry_at:
+            _log.debug(
+                "requesting snapshot %s from %s at byte %d",
+                offer.snapshot_id,
+                leader,
+                incoming.download.received_bytes,
+            )
             incoming.is_connected = True
-            self._connections.fetch(leader, incoming.download, partial(self._ended, incoming))
+            self._connections.fetch(
+                leader, incoming.download, partial(self._on_download_ended, incoming)
+            )
 
     def take_fetched(self) -> Fetched | None:
-        """A snapshot to install now, once; what is left of it at the next `tick` is removed."""
+        """Return a completed download, once. The next `tick` removes it unless it is installed."""
         incoming = self._incoming
         if incoming is None or incoming.is_connected or not incoming.download.is_complete:
             return None
@@ -242,26 +255,26 @@ class SnapshotTransfer:
         self._taken = incoming
         return Fetched(incoming.download.directory, incoming.download.offer.position)
 
-    def refuse(self, why: str) -> None:
-        """The snapshot taken last cannot be installed: the next offer has the leader hear why."""
+    def reject(self, reason: str) -> None:
+        """Discard the last taken snapshot as not installable. The next offer reports why."""
         incoming, self._taken = self._taken, None
         if incoming is not None:
-            incoming.download.give_up(f"it cannot be installed: {why}")
-            self._report(f"snapshot {incoming.download.offer.snapshot_id}: {why}")
+            incoming.download.abort(f"it cannot be installed: {reason}")
+            self._report(f"snapshot {incoming.download.offer.snapshot_id}: {reason}")
             incoming.retry_at = _NEVER
             self._incoming = incoming
 
-    # -- Once a round, and at the end
+    # -- Periodic cleanup and shutdown
 
     def tick(self) -> None:
-        """Removes what nobody needs any more."""
+        """Remove snapshots that are no longer needed."""
         now = self._clock()
         if self._taken is not None:
             self._remove(self._taken.download.directory)
             self._taken = None
-        for directory, again_at in list(self._left.items()):
-            if now >= again_at:
-                del self._left[directory]
+        for directory, retry_at in list(self._pending_removals.items()):
+            if now >= retry_at:
+                del self._pending_removals[directory]
                 self._remove(directory)
         if not self._is_in_use() or self._is_unreadable():
             self._drop_checkpoint()
@@ -278,14 +291,14 @@ class SnapshotTransfer:
             self._superseded = None
 
     def close(self) -> None:
-        """Has a fetch end soon."""
+        """Cancel the current download."""
         if self._incoming is not None:
             self._incoming.download.cancel()
 
-    # -- What people ask
+    # -- Status
 
     def progress(self, name: str) -> Progress:
-        """How far a follower is that needs a snapshot."""
+        """Return a follower's progress."""
         follower, checkpoint = self._followers.get(name), self._checkpoint
         if follower is None:
             return Progress("snapshot", 0, 0)
@@ -295,31 +308,35 @@ class SnapshotTransfer:
         return Progress("snapshot", follower.sent_bytes, checkpoint.total_bytes)
 
     def problem(self, name: str) -> str:
-        """Why a follower cannot take the snapshot that it needs; "" if nothing is known."""
+        """Return why a follower cannot receive the snapshot that it needs, or ""."""
         follower = self._followers.get(name)
         return "" if follower is None else follower.problem or self._problem
 
     # -- Serving and fetching, on any thread
 
     def serve(self, connection: Stream, name: str, snapshot_id: str) -> None:
-        """Takes over a connection that a follower opened for this snapshot."""
+        """Take ownership of a connection that a follower opened for this snapshot."""
         self._connections.serve(connection, partial(self.respond, name, snapshot_id))
 
     def respond(self, name: str, snapshot_id: str, payload: bytes) -> Iterator[bytes]:
-        """What to send to a follower that requests this snapshot; to be sent piece by piece.
+        """Yield the frames that answer a follower's request.
 
-        WireError if it was not offered this snapshot or says what no follower says; OSError if the
-        checkpoint cannot be read.
+        Raises:
+            WireError: The request is invalid, or the snapshot was not offered to this follower.
+            OSError: The checkpoint cannot be read.
         """
         request = decode_request(payload)
         follower, checkpoint = self._followers.get(name), self._checkpoint
         if follower is None or checkpoint is None or checkpoint.offer.snapshot_id != snapshot_id:
-            raise WireError(f"{name} requests snapshot {snapshot_id}, which it is not offered")
+            raise WireError(f"{name} requested snapshot {snapshot_id}, which was not offered to it")
         if request.problem:
             follower.problem, follower.problem_at = request.problem, self._clock()
             follower.used_at = _NEVER
-            self._report(f"{name} cannot take snapshot {snapshot_id}: {request.problem}")
+            self._report(f"{name} cannot store snapshot {snapshot_id}: {request.problem}")
             return
+        _log.debug(
+            "sending snapshot %s to %s from byte %d", snapshot_id, name, request.offset_bytes
+        )
         yield encode(checkpoint.manifest)
         sent_bytes = request.offset_bytes
         try:
@@ -328,37 +345,45 @@ class SnapshotTransfer:
                 sent_bytes += len(data)
                 follower.sent_bytes, follower.used_at = sent_bytes, self._clock()
                 checkpoint.failure_count = 0
-                # A download that restarts again and again makes no progress.
+                # Resending earlier bytes after a restarted download does not count as progress.
                 if sent_bytes > checkpoint.furthest.get(name, (0, _NEVER))[0]:
                     checkpoint.furthest[name] = sent_bytes, self._clock()
         except OSError:
             checkpoint.failure_count += 1
             raise
         follower.problem = ""
+        _log.debug("sent snapshot %s to %s (%d bytes)", snapshot_id, name, sent_bytes)
 
-    def _ended(self, incoming: _Incoming, error: Exception | None) -> None:
-        """A connection is over; the next offer opens another one if something is missing."""
+    def _on_download_ended(self, incoming: _Incoming, error: Exception | None) -> None:
+        """Handle a closed download connection. If data is missing, the next offer reconnects."""
         download = incoming.download
-        incoming.is_over = download.is_reported and error is None
-        is_news = bool(download.problem) and not download.is_reported
-        incoming.retry_at = self._clock() + (0 if is_news else RETRY_S)
-        why = download.problem or error
-        line = f"snapshot {download.offer.snapshot_id} from {incoming.leader}: {why}"
-        if why and line != incoming.last_line:
+        _log.debug(
+            "download of snapshot %s from %s is %s at byte %d",
+            download.offer.snapshot_id,
+            incoming.leader,
+            "complete" if download.is_complete else "interrupted",
+            download.received_bytes,
+        )
+        incoming.is_failed = download.is_reported and error is None
+        must_report = bool(download.problem) and not download.is_reported
+        incoming.retry_at = self._clock() + (0 if must_report else RETRY_S)
+        reason = download.problem or error
+        line = f"snapshot {download.offer.snapshot_id} from {incoming.leader}: {reason}"
+        if reason and line != incoming.last_line:
             incoming.last_line = line
             self._report(line)
         incoming.is_connected = False
 
     # -- Checkpoints
 
-    def _has_room(self) -> bool:
-        """Whether the disk can keep a checkpoint: its files stay when the database drops them."""
+    def _has_disk_space(self) -> bool:
+        """Check the disk reserve: a checkpoint keeps files alive that the database has deleted."""
         free_bytes = self._files.free_bytes(self._outgoing_root)
         if free_bytes >= self._reserve_bytes:
             self._problem = ""
             return True
         free_mib = free_bytes // _MIB
-        self._problem = f"the leader has {free_mib} MiB of disk left, too little to make a copy"
+        self._problem = f"the leader has {free_mib} MiB of disk left, too little for a snapshot"
         self._drop_checkpoint()
         return False
 
@@ -374,12 +399,13 @@ class SnapshotTransfer:
         number = self._randomness.getrandbits(32)
         offer = Offer(f"{position.index}-{position.term}-{number:08x}", position)
         directory = self._outgoing_root / offer.snapshot_id
+        _log.debug("creating snapshot %s", offer.snapshot_id)
         self._machine.checkpoint(directory)
         try:
             self._checkpoint = Checkpoint(self._files, directory, offer)
         except OSError as error:
             self._report(
-                f"snapshot {offer.snapshot_id} cannot be read: {error}; making another one"
+                f"snapshot {offer.snapshot_id} cannot be read: {error}; creating another one"
             )
             self._make_at = self._clock() + RETRY_S
             self._remove(directory)
@@ -390,11 +416,13 @@ class SnapshotTransfer:
             self._remove(checkpoint.directory)
 
     def _remove(self, directory: Path) -> None:
+        _log.debug("removing snapshot directory %s", directory)
+
         def work() -> None:
             try:
                 self._files.remove_tree(directory)
             except OSError:
-                self._left[directory] = self._clock() + RETRY_S
+                self._pending_removals[directory] = self._clock() + RETRY_S
                 raise
 
         self._connections.run(work)

@@ -1,11 +1,11 @@
-"""Snapshots travel over real sockets, and a thread that dies is heard of."""
+"""Tests of snapshot transfer over real sockets and threads."""
 
 from __future__ import annotations
 
 import random
 import socket
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from statehouse_cluster.disk.files import RealFiles
@@ -15,9 +15,6 @@ from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 from tests.helpers.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CONTENT = random.Random(7).randbytes(3_000_000)
 
@@ -35,20 +32,20 @@ class Machine:
 
 
 class Pair:
-    """A leader n1 and a follower n2, joined by socket pairs."""
+    """A leader n1 and a follower n2, connected by socket pairs."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.lines: list[str] = []
         self.connections: list[socket.socket] = []
-        self.leader = self._node(folder / "n1")
-        self.follower = self._node(folder / "n2")
+        self.leader = self._node(directory / "n1")
+        self.follower = self._node(directory / "n2")
 
-    def _node(self, folder: Path) -> SnapshotTransfer:
+    def _node(self, directory: Path) -> SnapshotTransfer:
         for name in ("outgoing", "incoming"):
-            (folder / name).mkdir(parents=True)
+            (directory / name).mkdir(parents=True)
         return SnapshotTransfer(
-            outgoing=folder / "outgoing",
-            incoming=folder / "incoming",
+            outgoing=directory / "outgoing",
+            incoming=directory / "incoming",
             files=RealFiles(),
             machine=Machine(),
             connections=SnapshotConnections(self._connect, lambda: None, self.lines.append),
@@ -65,13 +62,13 @@ class Pair:
         return ours
 
     def fetched(self) -> bytes:
-        """What arrives while the leader offers with each heartbeat."""
+        """Repeat the offer, as heartbeats would, and return the downloaded content."""
 
-        def look() -> object:
+        def poll() -> object:
             self.follower.offered("n1", self.leader.offer_for("n2", 0))
             return self.follower.take_fetched()
 
-        directory, _ = eventually(look, what="the snapshot")
+        directory, _ = eventually(poll, what="the snapshot")
         return (directory / "000001.sst").read_bytes()
 
 
@@ -81,18 +78,18 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pair:
     return Pair(tmp_path)
 
 
-def test_a_snapshot_arrives(pair: Pair) -> None:
+def test_snapshot_is_downloaded(pair: Pair) -> None:
     assert pair.fetched() == CONTENT
     assert len(pair.connections) == 1
 
 
-def test_a_broken_connection_is_followed_by_another_one(pair: Pair) -> None:
+def test_broken_connection_is_retried(pair: Pair) -> None:
     respond = pair.leader.respond
 
     def broken_once(name: str, snapshot_id: str, payload: bytes):
         for count, frame in enumerate(respond(name, snapshot_id, payload)):
             if count == 2 and len(pair.connections) == 1:
-                raise ConnectionError("cut")
+                raise ConnectionError("connection reset")
             yield frame
 
     pair.leader.respond = broken_once
@@ -100,21 +97,21 @@ def test_a_broken_connection_is_followed_by_another_one(pair: Pair) -> None:
     assert len(pair.connections) == 2
 
 
-def test_an_unforeseen_error_is_reported_and_tried_again(pair: Pair) -> None:
+def test_unexpected_error_is_logged_and_retried(pair: Pair) -> None:
     respond = pair.leader.respond
 
-    def mistaken_once(name: str, snapshot_id: str, payload: bytes):
+    def fail_once(name: str, snapshot_id: str, payload: bytes):
         if len(pair.connections) == 1:
-            raise KeyError("a mistake in this program")
+            raise KeyError("a bug")
         return respond(name, snapshot_id, payload)
 
-    pair.leader.respond = mistaken_once
+    pair.leader.respond = fail_once
     assert pair.fetched() == CONTENT
-    assert any("a mistake in this program" in line for line in pair.lines)
+    assert any("a bug" in line for line in pair.lines)
 
 
-def test_garbage_ends_its_connection_without_a_line(pair: Pair) -> None:
-    """Whoever sends it again and again must not fill a log."""
+def test_garbage_closes_connection_without_logging(pair: Pair) -> None:
+    """Otherwise a client that repeatedly sends garbage could flood the log."""
     for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\0" * 5000, b""):
         ours, theirs = socket.socketpair()
         pair.leader.serve(theirs, "n2", "42-3-00000001")
@@ -124,4 +121,4 @@ def test_garbage_ends_its_connection_without_a_line(pair: Pair) -> None:
             ours.settimeout(10)
             assert ours.recv(1) == b""
     assert pair.fetched() == CONTENT
-    assert [line for line in pair.lines if "not sent" in line] == []
+    assert [line for line in pair.lines if "failed to send" in line] == []

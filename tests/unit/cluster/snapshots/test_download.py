@@ -1,4 +1,4 @@
-"""A follower survives whatever claims to be a leader and sends a snapshot."""
+"""Fuzz test: a download is safe against arbitrary input from the leader."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ NAMES = ("a", "b.sst", "CURRENT", "../escaped", "/etc/passwd", "", "x" * 5000, "
 SIZES = (0, 1, 5, 700, 2**40, 2**60, 2**63, 2**64 - 1, -1)
 
 
-def absurd_frame(random: Random) -> bytes:
-    """One frame of a leader: sound, senseless or damaged."""
+def random_frame(random: Random) -> bytes:
+    """Return a valid, nonsensical or corrupt frame."""
     match random.randrange(6):
         case 0:
             return encode(Manifest(OFFER.snapshot_id, (SnapshotFile("a", 5), SnapshotFile("b", 0))))
@@ -39,7 +39,7 @@ def absurd_frame(random: Random) -> bytes:
             return frame(b"12345")[: random.randrange(13)]
 
 
-def test_absurd_leaders_write_nothing_elsewhere_and_raise_nothing_else():
+def test_random_input_writes_only_inside_directory_and_raises_only_wire_error():
     completed = 0
     for seed in range(1500):
         random = Random(seed)
@@ -50,7 +50,7 @@ def test_absurd_leaders_write_nothing_elsewhere_and_raise_nothing_else():
             download.open()
             try:
                 while not download.is_done and random.random() < 0.9:
-                    download.receive(absurd_frame(random))
+                    download.receive(random_frame(random))
             except WireError:
                 pass
             download.close()

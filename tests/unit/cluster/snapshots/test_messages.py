@@ -1,4 +1,4 @@
-"""What a peer says of a snapshot is checked before anything is done with it."""
+"""Tests of the validation of snapshot manifests and requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def payload_of(message: Manifest | Request) -> bytes:
     return payload
 
 
-def test_a_manifest_reads_back():
+def test_manifest_round_trip():
     manifest = Manifest(ID, (SnapshotFile("CURRENT", 5), SnapshotFile("000001.sst", 0)))
     assert decode_manifest(payload_of(manifest)) == manifest
 
@@ -31,37 +31,37 @@ def test_a_manifest_reads_back():
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "../x", "/etc/x", "a/b", ".hidden", "a\0b", "a\nb", "x" * 201, "ä"]
 )
-def test_a_name_that_could_leave_the_directory_is_rejected(name):
-    with pytest.raises(WireError, match="no file name"):
+def test_unsafe_file_name_is_rejected(name):
+    with pytest.raises(WireError, match="invalid file name"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile(name, 1),))))
 
 
 @pytest.mark.parametrize("size_bytes", [-1, 2**60 + 1, 2**64 - 1])
-def test_an_impossible_size_is_rejected(size_bytes):
+def test_invalid_size_is_rejected(size_bytes):
     with pytest.raises(WireError, match=f"has {size_bytes} bytes"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile("a", size_bytes),))))
 
 
-def test_a_name_given_twice_is_rejected():
-    with pytest.raises(WireError, match="names a file twice"):
+def test_duplicate_file_name_is_rejected():
+    with pytest.raises(WireError, match="duplicate file name"):
         decode_manifest(payload_of(Manifest(ID, (SnapshotFile("a", 1), SnapshotFile("a", 2)))))
 
 
-def test_more_files_than_a_disk_should_get_are_rejected():
+def test_too_many_files_are_rejected():
     files = tuple(SnapshotFile(str(number), 0) for number in range(FILES_MAX + 1))
     with pytest.raises(WireError, match="has 65537 files"):
         decode_manifest(payload_of(Manifest(ID, files)))
 
 
 @pytest.mark.parametrize("problem", ["a\nb", "\x1b[2J", "x" * 301])
-def test_a_problem_that_could_forge_lines_is_rejected(problem):
+def test_error_message_that_could_forge_log_lines_is_rejected(problem):
     with pytest.raises(WireError, match="printable line"):
         decode_request(payload_of(Request(0, problem)))
 
 
 @pytest.mark.parametrize("offset_bytes", [-1, 2**64 - 1])
-def test_an_impossible_offset_is_rejected(offset_bytes):
-    with pytest.raises(WireError, match="requested from byte"):
+def test_invalid_offset_is_rejected(offset_bytes):
+    with pytest.raises(WireError, match="invalid snapshot offset"):
         decode_request(payload_of(Request(offset_bytes)))
 
 

@@ -1,23 +1,19 @@
-"""A snapshot arrives whole or not at all, whatever breaks, and pins no more than it must."""
+"""Under any failure, a snapshot arrives complete or not at all, and pins the log only as needed."""
 
 from __future__ import annotations
 
 import errno
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 from statehouse_cluster.interfaces import Position
 from statehouse_cluster.network.wire import FrameReader, WireError
 from statehouse_cluster.snapshots import transfer
 from statehouse_cluster.snapshots.messages import Request, encode
+from statehouse_cluster.snapshots.transfer import Fetched
 
 from tests.helpers.snapshots import RESERVE_BYTES, ROOT, SnapshotNode
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse_cluster.snapshots.transfer import Fetched
 
 MIB = 1024 * 1024
 FILES = {
@@ -50,8 +46,8 @@ def incoming(node: SnapshotNode) -> list[str]:
     return node.disk.list_directory(ROOT / "incoming")
 
 
-def arrived(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
-    """The snapshot, after as many tries as it takes."""
+def download(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
+    """Retry until the snapshot has been downloaded, and return it."""
     for _ in range(100):
         leader.offer(follower)
         if follower.fetches:
@@ -63,7 +59,7 @@ def arrived(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
     raise AssertionError(f"no snapshot arrived; {leader.lines}, {follower.lines}")
 
 
-def test_all_files_arrive_as_they_were(leader, follower):
+def test_all_files_arrive_unchanged(leader, follower):
     assert leader.offer(follower)
     leader.transfer(follower)
     fetched = follower.snapshots.take_fetched()
@@ -73,7 +69,7 @@ def test_all_files_arrive_as_they_were(leader, follower):
     assert follower.snapshots.take_fetched() is None
 
 
-def test_a_fetched_snapshot_survives_every_crash(leader, follower):
+def test_downloaded_snapshot_is_durable(leader, follower):
     leader.offer(follower)
     leader.transfer(follower)
     fetched = follower.snapshots.take_fetched()
@@ -81,19 +77,19 @@ def test_a_fetched_snapshot_survives_every_crash(leader, follower):
     assert stored(follower, fetched.directory) == FILES
 
 
-def test_bytes_that_are_damaged_on_the_way_reach_no_file(leader, follower):
-    for place in (3, 200, 400, -1):
-        leader.corrupt_at = place
+def test_data_corrupted_in_transit_never_reaches_a_file(leader, follower):
+    for offset in (3, 200, 400, -1):
+        leader.corrupt_at = offset
         leader.offer(follower)
         leader.transfer(follower, 3)
-        assert "wrong checksum" in follower.lines[-1] or "over the limit" in follower.lines[-1]
+        assert "wrong checksum" in follower.lines[-1] or "exceeds the limit" in follower.lines[-1]
         follower.wait(transfer.RETRY_S)
         leader.corrupt_at = None
-    assert stored(follower, arrived(leader, follower).directory) == FILES
+    assert stored(follower, download(leader, follower).directory) == FILES
 
 
 @pytest.mark.parametrize("frames_max", [0, 1, 2, 3, 4, 5, 6])
-def test_after_a_break_only_what_is_missing_is_sent(leader, follower, frames_max):
+def test_resume_sends_only_missing_data(leader, follower, frames_max):
     leader.offer(follower)
     leader.transfer(follower, frames_max)
     assert follower.snapshots.take_fetched() is None
@@ -104,7 +100,7 @@ def test_after_a_break_only_what_is_missing_is_sent(leader, follower, frames_max
     assert leader.sent_bytes < TOTAL_BYTES + MIB // 2, "something was sent twice"
 
 
-def test_only_a_transfer_that_gets_further_counts_as_progress(leader, follower):
+def test_only_new_bytes_count_as_progress(leader, follower):
     now, receivers_since = leader.snapshots._clock, leader.snapshots.receivers_since
     leader.offer(follower)
     assert receivers_since(now() - 1) == ["n2"]
@@ -117,8 +113,8 @@ def test_only_a_transfer_that_gets_further_counts_as_progress(leader, follower):
         assert receivers_since(now() - 1) == receivers
 
 
-def test_many_breaks_cost_no_reading_of_what_is_there(leader, follower):
-    """A transfer of gigabytes never ended when each try verified everything anew."""
+def test_resume_does_not_reread_downloaded_data(leader, follower):
+    """If every resume verified all earlier data again, a large transfer might never finish."""
     reads: list[int] = []
     read = follower.disk.read
     follower.disk.read = lambda *arguments: reads.append(1) or read(*arguments)
@@ -131,7 +127,7 @@ def test_many_breaks_cost_no_reading_of_what_is_there(leader, follower):
     assert leader.sent_bytes < TOTAL_BYTES + MIB
 
 
-def test_halves_of_earlier_leaders_are_removed(follower):
+def test_partial_downloads_from_earlier_leaders_are_removed(follower):
     for name in ("n1", "n3", "n4"):
         leader = SnapshotNode(name, FILES)
         leader.offer(follower)
@@ -140,14 +136,14 @@ def test_halves_of_earlier_leaders_are_removed(follower):
         follower.wait(transfer.RETRY_S)
 
 
-def test_a_half_that_nobody_offers_any_more_is_removed(leader, follower):
+def test_partial_download_is_removed_when_offers_stop(leader, follower):
     leader.offer(follower)
     leader.transfer(follower, 3)
     follower.wait(transfer.IDLE_S + 1)
     assert incoming(follower) == []
 
 
-def test_a_partial_download_is_removed_even_if_the_next_one_never_starts(leader, follower):
+def test_partial_download_is_removed_even_if_the_next_never_starts(leader, follower):
     leader.offer(follower)
     leader.transfer(follower, 3)
     next_leader = SnapshotNode("n3", FILES)
@@ -157,7 +153,7 @@ def test_a_partial_download_is_removed_even_if_the_next_one_never_starts(leader,
     assert incoming(follower) == []
 
 
-def test_a_snapshot_that_was_not_installed_is_removed(leader, follower):
+def test_snapshot_that_was_not_installed_is_removed(leader, follower):
     leader.offer(follower)
     leader.transfer(follower)
     follower.snapshots.take_fetched()
@@ -165,7 +161,7 @@ def test_a_snapshot_that_was_not_installed_is_removed(leader, follower):
     assert incoming(follower) == []
 
 
-def test_what_the_disk_fails_to_remove_is_removed_later(leader, follower):
+def test_failed_removal_is_retried(leader, follower):
     leader.offer(follower)
     leader.transfer(follower)
     follower.snapshots.take_fetched()
@@ -176,8 +172,8 @@ def test_what_the_disk_fails_to_remove_is_removed_later(leader, follower):
     assert incoming(follower) == []
 
 
-def test_a_copy_goes_on_when_the_lead_moves(leader, follower):
-    """The snapshot of an earlier leader is as good; whoever begins anew may never end."""
+def test_download_continues_after_leader_change(leader, follower):
+    """A download that restarted on every leader change might never finish."""
     leader.offer(follower)
     next_leader = SnapshotNode("n3", FILES)
     next_leader.machine.index = 60
@@ -186,14 +182,14 @@ def test_a_copy_goes_on_when_the_lead_moves(leader, follower):
     assert follower.snapshots.take_fetched().position == Position(42, 3)
 
 
-def test_a_whole_copy_is_kept_when_a_new_leader_offers_another_one(leader, follower):
+def test_complete_download_is_kept_when_new_leader_offers_another(leader, follower):
     leader.offer(follower)
     leader.transfer(follower)
     SnapshotNode("n3", FILES).offer(follower)
     assert stored(follower, follower.snapshots.take_fetched().directory) == FILES
 
 
-def test_a_new_leader_takes_over_when_the_old_one_is_gone(leader, follower):
+def test_download_switches_to_new_leader_when_old_one_is_gone(leader, follower):
     leader.offer(follower)
     next_leader = SnapshotNode("n3", FILES)
     next_leader.machine.index = 60
@@ -204,22 +200,22 @@ def test_a_new_leader_takes_over_when_the_old_one_is_gone(leader, follower):
     assert follower.snapshots.take_fetched().position == Position(60, 3)
 
 
-def test_an_error_of_the_leaders_disk_ends_no_snapshots():
+def test_transfer_recovers_from_disk_error_on_leader():
     for operation in range(1, 30):
         leader, follower = SnapshotNode("n1", SMALL), SnapshotNode("n2")
         leader.machine.fails_after = operation
-        assert stored(follower, arrived(leader, follower).directory) == SMALL, operation
+        assert stored(follower, download(leader, follower).directory) == SMALL, operation
 
 
-def test_a_checkpoint_that_stays_unreadable_is_made_anew(leader, follower):
+def test_unreadable_checkpoint_is_recreated(leader, follower):
     leader.offer(follower)
     (name,) = leader.disk.list_directory(ROOT / "outgoing")
     leader.disk.lose(ROOT / "outgoing" / name / "000001.sst")
-    arrived(leader, follower)
+    download(leader, follower)
     assert leader.disk.list_directory(ROOT / "outgoing") != [name]
 
 
-def test_a_follower_without_room_says_so_and_pins_nothing(leader, follower):
+def test_follower_without_disk_space_reports_it_and_pins_nothing(leader, follower):
     follower.disk.room_bytes = MIB
     leader.offer(follower)
     assert leader.snapshots.pinned_index() == 42
@@ -236,14 +232,14 @@ def test_a_follower_without_room_says_so_and_pins_nothing(leader, follower):
     follower.disk.room_bytes = 2**40
     follower.wait(transfer.PROBLEM_S)
     leader.snapshots.forget("n2")
-    assert leader.snapshots.problem("n2") == "", "it is being added again"
+    assert leader.snapshots.problem("n2") == "", "adding the node again clears its error"
     assert leader.offer(follower)
     leader.transfer(follower)
     assert stored(follower, follower.snapshots.take_fetched().directory) == FILES
     assert leader.snapshots.problem("n2") == ""
 
 
-def test_a_disk_that_others_fill_meanwhile_keeps_room_for_the_log(leader, follower):
+def test_download_aborts_when_disk_fills_up_to_the_reserve(leader, follower):
     leader.offer(follower)
     write = follower.disk.write
 
@@ -257,8 +253,8 @@ def test_a_disk_that_others_fill_meanwhile_keeps_room_for_the_log(leader, follow
     assert incoming(follower) == []
 
 
-def test_a_copy_never_takes_the_leaders_last_room(leader, follower):
-    """What the database drops stays on the disk as long as the copy does."""
+def test_leader_creates_no_checkpoint_below_disk_reserve(leader, follower):
+    """Files that the database has deleted use disk space for as long as the checkpoint exists."""
     leader.offer(follower)
     leader.disk.room_bytes = RESERVE_BYTES - 1
     assert not leader.offer(follower)
@@ -270,8 +266,8 @@ def test_a_copy_never_takes_the_leaders_last_room(leader, follower):
     assert leader.snapshots.problem("n2") == ""
 
 
-def test_an_error_of_the_followers_disk_leaves_nothing_and_is_told():
-    told = 0
+def test_disk_error_on_follower_is_cleaned_up_and_reported():
+    reported = 0
     for operation in range(1, 30):
         leader, follower = SnapshotNode("n1", SMALL), SnapshotNode("n2")
         leader.offer(follower)
@@ -283,41 +279,41 @@ def test_an_error_of_the_followers_disk_leaves_nothing_and_is_told():
             leader.offer(follower)
             leader.transfer(follower)
             assert leader.snapshots.problem("n2") == problem
-            told += 1
+            reported += 1
         follower.disk.kill()
-        assert stored(follower, arrived(leader, follower).directory) == SMALL, operation
-    assert told > 10
+        assert stored(follower, download(leader, follower).directory) == SMALL, operation
+    assert reported > 10
 
 
-def test_making_a_snapshot_is_a_phase_of_its_own(leader, follower):
-    """The leader's work is no silence of a new member, however long it takes."""
+def test_preparing_is_reported_as_its_own_phase(leader, follower):
+    """The learner's timeout must not count the time that the leader spends preparing."""
     leader.machine.is_prepared = False
     for _ in range(100):
         assert not leader.offer(follower)
         assert leader.snapshots.progress("n2") == ("preparing", 0, 0)
         leader.wait(transfer.RETRY_S)
     leader.wait(1)
-    assert leader.snapshots.progress("n2") == ("snapshot", 0, 0), "it waits no more"
+    assert leader.snapshots.progress("n2") == ("snapshot", 0, 0), "the offers have stopped"
     leader.machine.is_prepared = True
     assert leader.offer(follower)
     assert leader.snapshots.progress("n2") == ("snapshot", 0, TOTAL_BYTES)
 
 
-def test_an_unsound_snapshot_is_reported_to_the_leader_and_made_anew(leader, follower):
+def test_invalid_snapshot_is_reported_to_leader_and_downloaded_again(leader, follower):
     leader.offer(follower)
     leader.transfer(follower)
-    unsound = follower.snapshots.take_fetched()
-    follower.snapshots.refuse("the database is damaged")
+    invalid = follower.snapshots.take_fetched()
+    follower.snapshots.reject("the database is corrupt")
     assert incoming(follower) == []
     leader.offer(follower)
     leader.transfer(follower)
-    assert leader.snapshots.problem("n2") == "it cannot be installed: the database is damaged"
+    assert leader.snapshots.problem("n2") == "it cannot be installed: the database is corrupt"
     leader.wait(transfer.PROBLEM_S)
     follower.wait(transfer.PROBLEM_S)
-    assert arrived(leader, follower).directory != unsound.directory
+    assert download(leader, follower).directory != invalid.directory
 
 
-def test_the_log_is_pinned_while_a_snapshot_is_in_use(leader, follower):
+def test_log_is_pinned_while_snapshot_is_in_use(leader, follower):
     assert leader.snapshots.pinned_index() is None
     leader.offer(follower)
     assert leader.snapshots.pinned_index() == 42
@@ -326,17 +322,17 @@ def test_the_log_is_pinned_while_a_snapshot_is_in_use(leader, follower):
     assert leader.disk.list_directory(ROOT / "outgoing") == []
 
 
-def test_a_snapshot_that_the_log_does_not_continue_is_made_anew(leader, follower):
+def test_snapshot_older_than_log_is_recreated(leader, follower):
     leader.offer(follower)
     leader.machine.index = 60
     assert leader.snapshots.offer_for("n2", 50).position.index == 60
 
 
-def test_only_who_was_offered_a_snapshot_gets_it(leader, follower):
+def test_only_offered_snapshot_is_served(leader, follower):
     leader.offer(follower)
     snapshot_id = follower.fetches[0].download.offer.snapshot_id
     (request,) = FrameReader().feed(encode(Request(0)))
-    for name, wanted in (("n7", snapshot_id), ("n2", "1-1-00000000")):
-        with pytest.raises(WireError, match="which it is not offered"):
-            list(leader.snapshots.respond(name, wanted, request))
+    for name, requested_id in (("n7", snapshot_id), ("n2", "1-1-00000000")):
+        with pytest.raises(WireError, match="which was not offered to it"):
+            list(leader.snapshots.respond(name, requested_id, request))
     assert len(list(leader.snapshots.respond("n2", snapshot_id, request))) > 3
