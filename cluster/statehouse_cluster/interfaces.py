@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 LEVEL_MIN: Final = 2
-"""The lowest feature level. Every release that can talk to this one supports it."""
+"""The feature level at which a new cluster starts."""
 
 
 class Position(NamedTuple):

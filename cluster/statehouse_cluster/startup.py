@@ -272,7 +272,7 @@ def _assemble(
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)
     me = build_hello(settings, identity)
-    admission = _admission(me, identity, lambda: parts, report)
+    admission = _admission(settings, me, identity, lambda: parts, report)
     randomness = random.Random()
     certificates = settings.certificates
     links = PeerLinks(me, poller, time.monotonic, randomness, admission, report, certificates)
@@ -328,7 +328,11 @@ def _assemble(
 
 
 def _admission(
-    me: Hello, identity: Identity, parts: Callable[[], Parts], report: Callable[[str], None]
+    settings: ClusterSettings,
+    me: Hello,
+    identity: Identity,
+    parts: Callable[[], Parts],
+    report: Callable[[str], None],
 ) -> Admission:
     return Admission(
         me,
@@ -339,6 +343,7 @@ def _admission(
         send_probe=lambda address, hello, done: parts().links.send_probe(address, hello, done),
         clock=time.monotonic,
         seen=identity.peers,
+        peer_level_min=settings.peer_level_min,
     )
 
 

@@ -33,7 +33,7 @@ from statehouse_cluster.startup import StartupError
 
 from statehouse_server import addresses, cli, config, logs, process
 from statehouse_server.core import limits
-from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.feature_levels import FEATURE_LEVEL, PEER_LEVEL_MIN
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitoring.http import HttpServer
 from statehouse_server.node.monitoring.monitor import Monitor
@@ -335,6 +335,7 @@ def _cluster_settings(
         peers=settings.peers,
         join=settings.join,
         level=FEATURE_LEVEL,
+        peer_level_min=PEER_LEVEL_MIN,
         certificates=certificates,
         bounds=Bounds(
             disk_reserve_bytes=files.reserve_bytes,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 from statehouse_cluster.disk.identity import DataDirectory
+from statehouse_cluster.interfaces import LEVEL_MIN
 from statehouse_cluster.network.handshake import (
     Hello,
     HelloReply,
@@ -37,7 +38,7 @@ class HostileMember(Peer):
         self.members = identity.bound_members
 
     def hello(self, **changes: object) -> Hello:
-        fields = {"peer_address": self.own_address, "boots": self.boots}
+        fields = {"peer_address": self.own_address, "boots": self.boots, "level": LEVEL_MIN}
         return super().hello(**(fields | changes))
 
     def admit(self, hello: Hello) -> HelloReply:

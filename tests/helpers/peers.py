@@ -50,7 +50,7 @@ class Peer:
         self.poller = Poller()
         self.connected: list[str] = []
         self.disconnected: list[str] = []
-        self.refusals: list[tuple[str, str]] = []
+        self.rejections: list[tuple[str, str]] = []
         self.messages: list[tuple[str, dict[str, object]]] = []
         self.closed_by: list[str] = []
         self.fetchers: list[tuple[Stream, Hello]] = []
@@ -118,7 +118,7 @@ class Peer:
         self.disconnected.append(name)
 
     def on_rejected(self, name: str, reply: HelloReply) -> None:
-        self.refusals.append((name, reply.code))
+        self.rejections.append((name, reply.code))
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
         self.messages.append((name, message))

@@ -15,7 +15,7 @@ import msgspec
 
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
-from statehouse_cluster.interfaces import Member
+from statehouse_cluster.interfaces import LEVEL_MIN, Member
 from statehouse_cluster.membership.rollback_detection import (
     RollbackDetector,
     SendProbe,
@@ -29,6 +29,7 @@ from statehouse_cluster.network.handshake import (
     check_hello,
     outdated,
     rejected,
+    unsupported,
 )
 from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft.node import RaftNode
@@ -59,6 +60,7 @@ class Admission:
         send_probe: Probes another node.
         clock: Monotonic time in seconds.
         seen: What this node last saw of its peers' data directories.
+        peer_level_min: See `ClusterSettings`.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class Admission:
         send_probe: SendProbe,
         clock: Callable[[], float],
         seen: Iterable[LastSeen] = (),
+        peer_level_min: int = LEVEL_MIN,
     ) -> None:
         self.me = me
         self.engine: RaftNode | None = None
@@ -82,6 +85,7 @@ class Admission:
         self._disconnect = disconnect
         self._send_probe = send_probe
         self._clock = clock
+        self._peer_level_min = peer_level_min
         self._rollback_detector = RollbackDetector(
             seen, send_probe, lambda disks: update(peers=disks)
         )
@@ -129,6 +133,8 @@ class Admission:
         )
         if code:
             return rejected(reply, code, text, rejected_uuid=hello.uuid)
+        if hello.level < self._peer_level_min:
+            return rejected(reply, "version", unsupported(hello.name, hello.level))
         if hello.level < engine.configuration().level:
             return self._reject_outdated(hello, reply)
         if hello.purpose == "raft":

@@ -19,7 +19,7 @@ from statehouse_cluster.interfaces import (
     MembershipRejectedError,
     NotLeaderError,
 )
-from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose, outdated
+from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose, outdated, unsupported
 from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import Change, Configuration, majority
 from statehouse_cluster.raft.node import RaftNode
@@ -63,6 +63,8 @@ def add_member(
     member = Member(
         reply.name, reply.uuid, reply.peer_address or peer_address, reply.client_address
     )
+    if reply.level < parts.settings.peer_level_min:
+        raise MembershipRejectedError(unsupported(reply.name, reply.level))
     if reply.level < configuration.level:
         raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
     started = False

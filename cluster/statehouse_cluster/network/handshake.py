@@ -15,7 +15,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
-from statehouse_cluster.interfaces import LEVEL_MIN, Member
+from statehouse_cluster.interfaces import Member
 from statehouse_cluster.network.wire import WireError
 
 PROTOCOL_VERSION: Final = 3
@@ -71,8 +71,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The dialer's boot history. Empty in a probe, because only members may see boot IDs."""
     boot_asked: Id = ""
     """In a probe: a boot ID to verify, presented by a node that claimed to be the target."""
-    level: int = LEVEL_MIN
-    """The highest feature level that the dialer's release supports."""
+    level: int = 0
+    """The highest feature level that the dialer's release supports; 0 if it reported none."""
     seen: LastSeen | None = None
     """In a probe: what the dialer last saw of the target's data directory."""
 
@@ -99,8 +99,8 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stops a node, so the receiver first compares this with its own UUID."""
     owns_boot: bool = False
     """Whether `Hello.boot_asked` is this process's boot ID."""
-    level: int = LEVEL_MIN
-    """The highest feature level that the accepting node's release supports."""
+    level: int = 0
+    """The highest feature level that the accepting node's release supports; 0 if unreported."""
 
 
 class ProtocolVersionError(WireError):
@@ -158,6 +158,14 @@ def outdated(name: str, known: int, required: int) -> str:
     return (
         f"the cluster has feature level {required}, but {name} supports at most {known}: upgrade "
         f"{name} to a newer release; its data is unchanged"
+    )
+
+
+def unsupported(name: str, level: int) -> str:
+    """Return the error message for a peer below `ClusterSettings.peer_level_min`."""
+    return (
+        f"{name} runs a release with feature level {level}, which is no longer supported as a "
+        "peer: upgrade all members to commit 868b382c first"
     )
 
 

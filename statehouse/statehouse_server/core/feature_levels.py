@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 FEATURE_LEVEL: Final = 6
 """The highest feature level that this program knows."""
 
+PEER_LEVEL_MIN: Final = 5
+"""The feature level of commit 868b382c, the oldest release that is accepted as a peer."""
+
 LEVEL_MIN: Final = 2
 """New log entries have at least this level; see `statehouse_cluster.interfaces`."""
 

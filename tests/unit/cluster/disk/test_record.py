@@ -34,7 +34,7 @@ def record(payload: bytes, offset: int = 0, *, index: int = 9, batch: int = 9, s
 @given(PAYLOADS, U64, U64, U64, st.integers(0, 10_000), U32)
 def test_round_trip(payload, index, term, batch, offset, seed):
     data = encode_record(payload, index, term, batch=batch, offset=offset, seed=seed)
-    decoded = read_record(b"before" + data + b"behind", 6, offset=offset - 6, seed=seed)
+    decoded = read_record(b"before" + data + b"after", 6, offset=offset - 6, seed=seed)
     assert isinstance(decoded, Record)
     assert (decoded.index, decoded.term, decoded.batch) == (index, term, batch)
     assert (b"before" + data)[decoded.payload_start : decoded.payload_stop] == payload

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse_cluster.interfaces import Member
+from statehouse_cluster.interfaces import LEVEL_MIN, Member
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
     Hello,
@@ -99,6 +99,14 @@ def test_older_protocol_version_names_the_commit_to_upgrade_to():
     payload[5:7] = struct.pack("!H", 2)
     with pytest.raises(ProtocolVersionError, match=r"version 2.*commit 868b382c"):
         decode_hello(bytes(payload))
+
+
+def test_hello_without_feature_level_is_below_every_level():
+    payload = encode_hello(change(HELLO, level=LEVEL_MIN))
+    fields = msgspec.msgpack.decode(payload[7:])
+    without_level = fields[: Hello.__struct_fields__.index("level")]
+    hello = decode_hello(payload[:7] + msgspec.msgpack.encode(without_level))
+    assert hello.level < LEVEL_MIN
 
 
 def test_oversized_hello_is_neither_encoded_nor_decoded():

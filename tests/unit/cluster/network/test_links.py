@@ -266,8 +266,8 @@ def test_data_on_send_only_link_causes_redial(peers, sockets):
 def test_non_member_is_rejected_with_code(peers, options, code):
     client, peer = peers(**({"name": "a"} | options)), peers("b")
     client.dial(peer)
-    until(lambda: client.refusals, client, peer)
-    assert client.refusals[0] == ("b", code)
+    until(lambda: client.rejections, client, peer)
+    assert client.rejections[0] == ("b", code)
     assert client.links.connected == peer.links._incoming._links.keys() == frozenset()
     assert peer.connected == []
 
@@ -275,7 +275,7 @@ def test_non_member_is_rejected_with_code(peers, options, code):
 def test_rejected_peer_connects_once_it_is_a_member(peers):
     newcomer, peer = peers("d"), peers("b")
     newcomer.dial(peer)
-    until(lambda: newcomer.refusals, newcomer, peer)
+    until(lambda: newcomer.rejections, newcomer, peer)
     peer.members += (Member("d", "uuid-d", "", ""),)
     until(lambda: newcomer.links.connected == {"b"}, newcomer, peer)
 
@@ -283,15 +283,15 @@ def test_rejected_peer_connects_once_it_is_a_member(peers):
 def test_peer_with_wrong_name_is_rejected(peers):
     first, other = peers("a"), peers("c")
     first.links.dial("b", other.address)
-    until(lambda: first.refusals, first, other)
-    assert first.refusals[0] == ("b", "wrong-name")
+    until(lambda: first.rejections, first, other)
+    assert first.rejections[0] == ("b", "wrong-name")
 
 
 def test_peer_with_wrong_uuid_is_rejected(peers):
     first, second = peers("a"), peers("b")
     first.links.dial("b", second.address, "its previous UUID")
-    until(lambda: first.refusals, first, second)
-    assert first.refusals[0] == ("b", "wrong-uuid")
+    until(lambda: first.rejections, first, second)
+    assert first.rejections[0] == ("b", "wrong-uuid")
     assert first.links.connected == frozenset()
 
 
@@ -300,15 +300,15 @@ def test_dialer_rejects_peer_of_another_cluster(peers, monkeypatch):
     accepting_reply = second.admit(second.hello(name="a", uuid="uuid-a"))
     monkeypatch.setattr(second, "admit", lambda hello: accepting_reply)
     first.dial(second)
-    until(lambda: first.refusals, first, second)
-    assert first.refusals[0] == ("b", "wrong-cluster")
+    until(lambda: first.rejections, first, second)
+    assert first.rejections[0] == ("b", "wrong-cluster")
 
 
 def test_node_does_not_connect_to_itself(peers):
     peer = peers("a")
     peer.links.dial("b", peer.address)
-    until(lambda: peer.refusals, peer)
-    assert peer.refusals[0] == ("b", "wrong-name")
+    until(lambda: peer.rejections, peer)
+    assert peer.rejections[0] == ("b", "wrong-name")
     alone = socket.socket()
     alone.bind(("127.0.0.1", 0))
     alone.connect(alone.getsockname())

@@ -89,7 +89,7 @@ def test_corrupt_snapshot_is_rejected_without_side_effects(cluster):
         raise SnapshotRejectedError("the database is corrupt")
 
     cluster.machines["C"].install = reject
-    cluster.snapshots["C"].refuse = rejections.append
+    cluster.snapshots["C"].reject = rejections.append
     before = follower.applied_index(), follower.log.last_index
     assert not follower.install(Path("copy"), Position(1000, 1))
     assert rejections == ["the database is corrupt"]
