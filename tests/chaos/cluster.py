@@ -70,15 +70,15 @@ class Node:
 
     @property
     def data(self) -> Path:
-        return self.folder / "data"
+        return self.directory / "data"
 
     @property
     def log(self) -> Path:
-        return self.folder / "log"
+        return self.directory / "log"
 
     @property
     def clock(self) -> Path:
-        return self.folder / "clock"
+        return self.directory / "clock"
 
     @property
     def runs(self) -> bool:
@@ -303,7 +303,7 @@ def set_clock(node: Node, offset_s: int) -> None:
 
 def copy_disk(node: Node) -> Path:
     """Copy a stopped node's data directory."""
-    copy = node.folder / "copy"
+    copy = node.directory / "copy"
     shutil.rmtree(copy, ignore_errors=True)
     return Path(shutil.copytree(node.data, copy))
 
