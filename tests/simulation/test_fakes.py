@@ -12,7 +12,7 @@ from tests.simulation.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
 CONSENSUS = ROOT / "cluster" / "statehouse_cluster"
-DECLARATIONS_ONLY = {"__init__.py", "interfaces.py"}
+DECLARATIONS_ONLY = {CONSENSUS / "interfaces.py", CONSENSUS / "raft" / "messages.py"}
 """Files with no functions to run."""
 
 pytestmark = pytest.mark.cpu_bound
@@ -26,7 +26,8 @@ def test_documented_fakes_match_the_simulation():
     replaced = {path for row in rows for path in re.findall(r"`([\w/]+\.py)`", row[0])}
     others = {path for row in rows for path in re.findall(r"`([\w/]+(?:\.py)?)`", row[1] + row[2])}
     assert [path for path in replaced | others if not (ROOT / path).exists()] == []
-    modules = {path for path in CONSENSUS.rglob("*.py") if path.name not in DECLARATIONS_ONLY}
+    modules = {path for path in CONSENSUS.rglob("*.py") if path.name != "__init__.py"}
+    modules -= DECLARATIONS_ONLY
     fakes = {str(path.relative_to(ROOT)) for path in modules - files_that_ran()}
     assert fakes == {path for path in replaced if path.startswith("cluster/")}
 
