@@ -86,7 +86,7 @@ class SimulatedFiles:
         """Called on every sync, so that the simulation can account for its duration."""
         self.is_full = False
         """If set, writes and creations fail with ENOSPC."""
-        self.room_bytes = 2**40
+        self.available_bytes = 2**40
         """The result of `free_bytes` while the disk is not full."""
         self._root = root
         self._names: dict[Path, _File] = {root: _File(is_directory=True)}
@@ -145,7 +145,7 @@ class SimulatedFiles:
         """Return what a reader of the file would see."""
         return bytes(self._find(path).current)
 
-    def damage(self, path: Path, content: bytes) -> None:
+    def corrupt(self, path: Path, content: bytes) -> None:
         """Overwrite a file, bypassing the file API."""
         self._find(path).replace(content)
 
@@ -287,7 +287,7 @@ class SimulatedFiles:
     def free_bytes(self, path: Path) -> int:
         self._step()
         self._require_directory(path)
-        return 0 if self.is_full else self.room_bytes
+        return 0 if self.is_full else self.available_bytes
 
     # -- Internals
 

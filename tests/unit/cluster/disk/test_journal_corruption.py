@@ -77,7 +77,7 @@ class Disk:
     def flip(self, path: Path, byte: int, bit: int) -> None:
         corrupt = bytearray(self.files.content(path))
         corrupt[byte] ^= 1 << bit
-        self.files.damage(path, bytes(corrupt))
+        self.files.corrupt(path, bytes(corrupt))
 
 
 def content(journal: Journal) -> list[LogEntry]:
@@ -112,7 +112,7 @@ def test_every_bit_flip_is_detected(last_batch):
                 assert content(journal) == disk.entries
                 assert (journal.term, journal.vote) == (2, "n1")
                 journal.close()
-            disk.files.damage(path, intact)
+            disk.files.corrupt(path, intact)
         assert error_paths == [path] * len(range(0, len(intact), step))
     assert disk.reports == []
 
@@ -125,7 +125,7 @@ def test_changed_byte_in_last_batch_is_not_mistaken_for_torn_write(last_batch):
         value = random.choice([v for v in range(1, 256) if v != disk.written[byte]])
         corrupt = bytearray(disk.written)
         corrupt[byte] = value
-        disk.files.damage(disk.last, bytes(corrupt))
+        disk.files.corrupt(disk.last, bytes(corrupt))
         disk.assert_corrupt("does not match its checksum")
 
 
@@ -134,7 +134,7 @@ def test_truncated_last_batch_is_a_torn_write(last_batch):
     disk = Disk(*last_batch, segment_bytes=10**6)
     step = max(1, (len(disk.written) - disk.before_bytes) // 200)
     for size_bytes in range(disk.before_bytes + 1, len(disk.written), step):
-        disk.files.damage(disk.last, disk.written[:size_bytes])
+        disk.files.corrupt(disk.last, disk.written[:size_bytes])
         disk.reports.clear()
         stored = content(disk.open())
         assert stored == disk.entries[: len(stored)]
@@ -156,7 +156,7 @@ def test_unwritten_sectors_in_last_batch_are_a_torn_write(last_batch):
             stop = min((first + sector + 1) * SECTOR_BYTES, len(torn))
             if not written:
                 torn[start:stop] = bytes(stop - start)
-        disk.files.damage(disk.last, bytes(torn))
+        disk.files.corrupt(disk.last, bytes(torn))
         disk.reports.clear()
         stored = content(disk.open())
         assert stored == disk.entries[: len(stored)]
@@ -172,7 +172,7 @@ def test_torn_batch_containing_a_copy_of_the_journal_is_a_torn_write():
     torn = bytearray(disk.written)
     start = -(-disk.before_bytes // SECTOR_BYTES) * SECTOR_BYTES
     torn[start : start + SECTOR_BYTES] = bytes(SECTOR_BYTES)
-    disk.files.damage(disk.last, bytes(torn))
+    disk.files.corrupt(disk.last, bytes(torn))
     assert content(disk.open()) == disk.before
     assert "never written" in disk.reports[0]
 
@@ -186,7 +186,7 @@ def test_invalid_record_before_later_batch_is_corruption():
     start = -(-disk.before_bytes // SECTOR_BYTES) * SECTOR_BYTES
     zeroed = bytearray(disk.files.content(disk.last))
     zeroed[start : start + SECTOR_BYTES] = bytes(SECTOR_BYTES)
-    disk.files.damage(disk.last, bytes(zeroed))
+    disk.files.corrupt(disk.last, bytes(zeroed))
     error = disk.assert_corrupt("followed by entry 20 of a later batch")
     assert error.path == disk.last
     assert error.offset == disk.before_bytes
@@ -197,14 +197,14 @@ def test_only_the_last_segment_can_be_torn():
     path = disk.segments[-2]
     for change in (lambda data: data[:-1], lambda data: data[:-600] + bytes(600)):
         intact = disk.files.content(path)
-        disk.files.damage(path, change(intact))
+        disk.files.corrupt(path, change(intact))
         assert disk.assert_corrupt("another segment follows").path == path
-        disk.files.damage(path, intact)
+        disk.files.corrupt(path, intact)
 
 
 def test_base_cannot_be_torn():
     disk = Disk(b"last", segment_bytes=10**6)
-    disk.files.damage(disk.last, disk.written[:40])
+    disk.files.corrupt(disk.last, disk.written[:40])
     disk.assert_corrupt("the segment has no entries")
 
 
@@ -227,7 +227,7 @@ def test_vote_without_segments_is_corruption():
 def test_segment_with_wrong_name_is_corruption():
     disk = Disk(b"last")
     other_segment = disk.files.content(disk.segments[1])
-    disk.files.damage(disk.segments[2], other_segment)
+    disk.files.corrupt(disk.segments[2], other_segment)
     disk.assert_corrupt("does not match its checksum or file name")
 
 
@@ -236,7 +236,7 @@ def test_swapped_records_are_corruption():
     half = (len(disk.written) - disk.before_bytes) // 2
     middle = disk.before_bytes + half
     swapped = disk.written[middle:] + disk.written[disk.before_bytes : middle]
-    disk.files.damage(disk.last, disk.written[: disk.before_bytes] + swapped)
+    disk.files.corrupt(disk.last, disk.written[: disk.before_bytes] + swapped)
     disk.assert_corrupt("does not match its checksum")
 
 
@@ -277,7 +277,7 @@ def test_record_with_invalid_batch_index_is_corruption():
     seed = journal._segments[-1]._seed
     journal.close()
     stray = encode_record(b"", index, 2, batch=index - 2, offset=len(disk.written), seed=seed)
-    disk.files.damage(disk.last, disk.written + stray)
+    disk.files.corrupt(disk.last, disk.written + stray)
     disk.assert_corrupt(
         f"entry {index} follows entry {index - 1} in the batch starting at {index - 2}"
     )
@@ -288,11 +288,11 @@ def test_unknown_format_is_rejected(name):
     disk = Disk(b"last")
     path = disk.segments[0] if name == "segment" else DIRECTORY / "vote"
     intact = disk.files.content(path)
-    disk.files.damage(path, intact[:8] + struct.pack("<I", 7) + intact[12:])
+    disk.files.corrupt(path, intact[:8] + struct.pack("<I", 7) + intact[12:])
     assert disk.assert_corrupt(r"unsupported format version 7 \(expected 1\)").path == path
-    disk.files.damage(path, b"\x89PNG\r\n\x1a\n" + intact[8:])
+    disk.files.corrupt(path, b"\x89PNG\r\n\x1a\n" + intact[8:])
     assert disk.assert_corrupt("invalid (segment|vote file) header").path == path
-    disk.files.damage(path, intact[:10])
+    disk.files.corrupt(path, intact[:10])
     assert disk.assert_corrupt("too short").path == path
 
 
@@ -305,7 +305,7 @@ def test_missing_vote_file_is_corruption():
 def test_trailing_bytes_in_vote_file_are_corruption():
     disk = Disk(b"last")
     path = DIRECTORY / "vote"
-    disk.files.damage(path, disk.files.content(path) + b"\0")
+    disk.files.corrupt(path, disk.files.content(path) + b"\0")
     disk.assert_corrupt("do not match their checksum")
 
 
@@ -329,7 +329,7 @@ def test_corruption_leaves_older_generation_untouched():
     journal.reset(500, 2)
     journal.close()
     disk.files.close(disk.files.create(old))
-    disk.files.damage(old, kept)
+    disk.files.corrupt(old, kept)
     disk.flip(disk.last, 60, 2)
     disk.assert_corrupt("the record of entry 500")
     disk.flip(disk.last, 60, 2)

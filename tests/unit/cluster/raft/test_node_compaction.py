@@ -203,7 +203,7 @@ def test_no_log_is_kept_for_an_unresponsive_follower(cluster):
 def test_log_kept_for_a_follower_leaves_free_disk_space(cluster):
     leader = cluster.nodes["A"]
     fall_behind(cluster, "C")
-    cluster.disks["A"].room_bytes = 12 * RETAINED_BYTES
+    cluster.disks["A"].available_bytes = 12 * RETAINED_BYTES
     for number in range(200):
         write_and_replicate(cluster, f"v{number:015}")
         assert leader.log.journal.bytes_retained < 4 * RETAINED_BYTES

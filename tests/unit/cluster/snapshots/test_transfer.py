@@ -216,7 +216,7 @@ def test_unreadable_checkpoint_is_recreated(leader, follower):
 
 
 def test_follower_without_disk_space_reports_it_and_pins_nothing(leader, follower):
-    follower.disk.room_bytes = MIB
+    follower.disk.available_bytes = MIB
     leader.offer(follower)
     assert leader.snapshots.pinned_index() == 42
     leader.transfer(follower)
@@ -229,7 +229,7 @@ def test_follower_without_disk_space_reports_it_and_pins_nothing(leader, followe
     leader.wait(0)
     assert leader.disk.list_directory(ROOT / "outgoing") == []
 
-    follower.disk.room_bytes = 2**40
+    follower.disk.available_bytes = 2**40
     follower.wait(transfer.PROBLEM_S)
     leader.snapshots.forget("n2")
     assert leader.snapshots.problem("n2") == "", "adding the node again clears its error"
@@ -245,7 +245,7 @@ def test_download_aborts_when_disk_fills_up_to_the_reserve(leader, follower):
 
     def write_and_fill(handle: int, offset: int, data: bytes) -> None:
         write(handle, offset, data)
-        follower.disk.room_bytes = RESERVE_BYTES
+        follower.disk.available_bytes = RESERVE_BYTES
 
     follower.disk.write = write_and_fill
     leader.transfer(follower)
@@ -256,12 +256,12 @@ def test_download_aborts_when_disk_fills_up_to_the_reserve(leader, follower):
 def test_leader_creates_no_checkpoint_below_disk_reserve(leader, follower):
     """Files that the database has deleted use disk space for as long as the checkpoint exists."""
     leader.offer(follower)
-    leader.disk.room_bytes = RESERVE_BYTES - 1
+    leader.disk.available_bytes = RESERVE_BYTES - 1
     assert not leader.offer(follower)
     assert leader.snapshots.pinned_index() is None
     assert leader.disk.list_directory(ROOT / "outgoing") == []
     assert "the leader has 63 MiB of disk left" in leader.snapshots.problem("n2")
-    leader.disk.room_bytes = 2**40
+    leader.disk.available_bytes = 2**40
     assert leader.offer(follower)
     assert leader.snapshots.problem("n2") == ""
 
