@@ -10,19 +10,17 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from statehouse._async.as_of import AsyncAsOf
     from statehouse._async.auth import AsyncAuth
-    from statehouse._async.client import AsyncStatehouse
+    from statehouse._async.client import AsyncAsOf, AsyncClaim, AsyncStatehouse
     from statehouse._async.cluster import AsyncCluster
-    from statehouse._async.leases import AsyncClaim, AsyncLease
+    from statehouse._async.leases import AsyncLease
     from statehouse._async.queue import AsyncQueue, AsyncTask
     from statehouse._async.subscription import AsyncSubscription
     from statehouse._async.transaction import AsyncTransaction
-    from statehouse._sync.as_of import AsOf
     from statehouse._sync.auth import Auth
-    from statehouse._sync.client import Statehouse
+    from statehouse._sync.client import AsOf, Claim, Statehouse
     from statehouse._sync.cluster import Cluster
-    from statehouse._sync.leases import Claim, Lease
+    from statehouse._sync.leases import Lease
     from statehouse._sync.queue import Queue, Task
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
@@ -265,7 +263,6 @@ if not TYPE_CHECKING:
         "models.retention",
         "models.events",
         "_verify",
-        "_sync.as_of",
         "_sync.auth",
         "_sync.client",
         "_sync.cluster",
@@ -273,7 +270,6 @@ if not TYPE_CHECKING:
         "_sync.queue",
         "_sync.subscription",
         "_sync.transaction",
-        "_async.as_of",
         "_async.auth",
         "_async.client",
         "_async.cluster",

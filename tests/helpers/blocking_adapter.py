@@ -11,8 +11,7 @@ import contextlib
 import inspect
 import threading
 
-from statehouse._async.as_of import AsyncAsOf
-from statehouse._async.client import AsyncStatehouse
+from statehouse._async.client import AsyncAsOf, AsyncStatehouse
 from statehouse._async.subscription import AsyncSubscription
 
 CALL_S_MAX = 120

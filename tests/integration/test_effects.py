@@ -58,7 +58,7 @@ def test_effect_runs_once_and_retries_get_its_result(client, agent_id):
 def test_different_arguments_under_the_same_key_are_rejected(client, agent_id):
     bank = Bank()
     client.effect(agent_id, "r", "charge", bank.charge, arguments={"cents": 5})
-    with pytest.raises(InvalidRequestError, match="give what differs a key of its own"):
+    with pytest.raises(InvalidRequestError, match="use a different key= for different arguments"):
         client.effect(agent_id, "r", "charge", bank.charge, arguments={"cents": 6})
     assert bank.charges == [1]
 
@@ -308,7 +308,7 @@ def test_merged_outcome_does_not_replace_the_agents_own_result(client, agent_id,
 def test_invalid_unknown_does_not_repeat_the_action(client, agent_id, unknown):
     bank = Bank()
     interrupt(client, agent_id)
-    with pytest.raises(InvalidRequestError, match="unknown="):
+    with pytest.raises(InvalidRequestError, match="unknown must be"):
         client.effect(agent_id, "r", "charge", bank.charge, unknown=unknown)
     assert bank.charges == []
 

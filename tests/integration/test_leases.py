@@ -116,7 +116,7 @@ def test_holder_is_notified_when_its_lease_is_revoked(client):
     with pytest.raises(LeaseLostError):
         lease.release()
     lease.acquire()
-    with pytest.raises(InvalidRequestError, match="taken already"):
+    with pytest.raises(InvalidRequestError, match="already held"):
         lease.acquire()
     client.revoke_lease("a", "lock")
     eventually(lambda: lease._lost is not None)

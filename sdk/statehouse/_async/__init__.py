@@ -1,1 +1,1 @@
-"""Defines the client for asyncio."""
+"""The asyncio client."""

@@ -1,43 +1,46 @@
-"""Says who may do what."""
+"""Access control: users, roles, tokens and certificate revocation."""
 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
 from statehouse._calls import auth, reads
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._session.drivers import AwaitingSession
+from statehouse._session.drivers import AsyncSession
 from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_number
 from statehouse.errors import NotFoundError
 from statehouse.models.auth import (
     NO_QUOTA,
+    Access,
     AccessCheck,
     AccessToken,
+    Grant,
+    Quota,
     RevocationChange,
     RoleChange,
     User,
     UserChange,
 )
+from statehouse.models.events import MetadataFields, ReplayEvent
 from statehouse.models.state import us_of_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from datetime import datetime
-
-    from statehouse.models.auth import Access, Grant, Quota
-    from statehouse.models.events import MetadataFields, ReplayEvent
 
 
 class AsyncAuth:
-    """Users, roles, tokens and certificate revocation, available as `AsyncStatehouse.auth`."""
+    """Role-based access control (RBAC), available as `AsyncStatehouse.auth`.
 
-    def __init__(self, session: AwaitingSession, client_config: config.ClientConfig) -> None:
+    The built-in roles are admin, operator, reader and writer. Permissions are not enforced until
+    the first user exists.
+    """
+
+    def __init__(self, session: AsyncSession, client_config: config.ClientConfig) -> None:
         self._session = session
         self._config = client_config
 
@@ -45,15 +48,32 @@ class AsyncAuth:
         return BaseTransaction(self._config.namespace, None, requests.metadata(**metadata))
 
     async def describe(self) -> Access:
-        """All users and roles."""
+        """Return the cluster's access configuration.
+
+        Returns:
+            All users, roles and revoked certificates.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+        """
         return await self._session.run(auth.access)
 
     async def check_access(
         self, verb: str, agent_id: str = "", *, user: str = "", namespace: str | None = None
     ) -> AccessCheck:
-        """Whether a user (default: this client) may do this with an agent, or all of a namespace.
+        """Check whether a user has a permission.
 
-        verb: read, write, erase, operate or admin.
+        Args:
+            verb: "read", "write", "erase", "operate" or "admin".
+            agent_id: The agent; "" means the whole namespace.
+            user: The user to check. Defaults to the caller.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            Whether it is allowed, and by which roles.
+
+        Raises:
+            PermissionDeniedError: The caller named another user, and is not an admin.
         """
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
         fields["namespace"] = self._config.namespace if namespace is None else namespace
@@ -62,7 +82,14 @@ class AsyncAuth:
         return await self._session.run(reads.model, request, AccessCheck)
 
     async def audit_log(self) -> list[ReplayEvent]:
-        """Every change of users and roles, with who made it."""
+        """Return the history of the access configuration.
+
+        Returns:
+            One event per change to a user, role or revocation, with the user who made it.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+        """
         return await self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
 
     async def set_role(
@@ -72,103 +99,259 @@ class AsyncAuth:
         quota: Quota = NO_QUOTA,
         **metadata: Unpack[MetadataFields],
     ) -> int:
-        """Makes or changes a role; returns the commit_ts. It counts for all its users at once."""
-        for what, number in quota.to_dict().items():
-            checked_number(number, what)
-        mark = RoleChange(checked_name(name, "name"), tuple(grants), quota=quota)
-        return await self._session.run(auth.set_role, self._transaction(metadata), mark)
+        """Create or replace a role. The change applies to its users immediately.
+
+        Args:
+            name: The name of the role.
+            grants: Its permissions; see `Grant.on`.
+            quota: Rate limits for each of its users, per node.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        for field, limit in quota.to_dict().items():
+            checked_number(limit, field)
+        change = RoleChange(checked_name(name, "name"), tuple(grants), quota=quota)
+        return await self._session.run(auth.set_role, self._transaction(metadata), change)
 
     async def remove_role(self, name: str, **metadata: Unpack[MetadataFields]) -> int:
-        """Removes a role that no user has; returns the commit_ts. Raises NotFoundError."""
-        mark = RoleChange(checked_name(name, "name"), deleted=True)
-        return await self._session.run(auth.set_role, self._transaction(metadata), mark)
+        """Remove a role that no user has.
+
+        Args:
+            name: The name of the role.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            NotFoundError: There is no such role, or it is built in.
+            InvalidRequestError: A user still has the role.
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        change = RoleChange(checked_name(name, "name"), deleted=True)
+        return await self._session.run(auth.set_role, self._transaction(metadata), change)
 
     async def set_user(
         self, name: str, roles: Iterable[str], **metadata: Unpack[MetadataFields]
     ) -> int:
-        """Makes a user, or gives it other roles; returns the commit_ts. Its tokens stay."""
-        chosen = tuple(sorted(set(roles)))
+        """Create a user, or replace the roles of an existing one. Its tokens stay valid.
+
+        Args:
+            name: The name of the user.
+            roles: The names of its roles.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        role_names = tuple(sorted(set(roles)))
 
         def change(user: User | None) -> UserChange:
-            return UserChange(name, chosen, user.tokens if user else ())
+            return UserChange(name, role_names, user.tokens if user else ())
 
         return await self._change_user(name, change, metadata)
 
     async def remove_user(self, name: str, **metadata: Unpack[MetadataFields]) -> int:
-        """Removes a user with all tokens; returns the commit_ts. Raises NotFoundError."""
+        """Remove a user and revoke all its tokens.
+
+        Args:
+            name: The name of the user.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            NotFoundError: There is no such user.
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
 
         def change(user: User | None) -> UserChange:
-            return UserChange(_there(user, name).name, deleted=True)
+            return UserChange(_existing(user, name).name, deleted=True)
 
         return await self._change_user(name, change, metadata)
 
     async def create_token(
         self, user: str, expires_at: datetime | None = None, **metadata: Unpack[MetadataFields]
     ) -> str:
-        """Makes a token for a user. Only here is it ever shown: the cluster keeps a digest.
+        """Create a bearer token for a user.
 
-        Raises NotFoundError if there is no such user.
+        Args:
+            user: The name of the user.
+            expires_at: A timezone-aware datetime. By default the token does not expire.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The token, in the form `sh_<token id>_<secret>`. It cannot be retrieved later: the
+            cluster stores only its hash.
+
+        Raises:
+            NotFoundError: There is no such user.
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
         """
         token_id = secrets.token_hex(4)
         token = f"sh_{token_id}_{secrets.token_urlsafe(32)}"
         expires_at_us = 0 if expires_at is None else us_of_datetime(expires_at)
-        made = AccessToken(token_id, sha256(token.encode()).hexdigest(), expires_at_us)
+        record = AccessToken(token_id, sha256(token.encode()).hexdigest(), expires_at_us)
 
         def change(known: User | None) -> UserChange:
-            known = _there(known, user)
-            return UserChange(user, known.roles, (*known.tokens, made))
+            known = _existing(known, user)
+            return UserChange(user, known.roles, (*known.tokens, record))
 
         await self._change_user(user, change, metadata)
         return token
 
     def export_credentials(self, token: str) -> str:
-        """The text of a file of credentials with this token: all that its user's client needs."""
+        """Build a credentials file for a token, from this client's addresses and CA.
+
+        Args:
+            token: A token from `create_token`.
+
+        Returns:
+            The TOML text of the file. It contains the token, so store it with restricted
+            permissions.
+
+        Raises:
+            InvalidRequestError: This client does not use TLS.
+        """
         return config.credentials_with(self._config, token)
 
     async def revoke_token(self, token_id: str, **metadata: Unpack[MetadataFields]) -> int:
-        """Ends a token at once, on open connections too; returns the commit_ts.
+        """Revoke a token immediately, including on open connections.
 
-        Raises NotFoundError.
+        Args:
+            token_id: The id of the token: its part between the first two underscores.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            NotFoundError: There is no such token.
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
         """
         name = await self._session.run(auth.owner_of, token_id)
 
         def change(user: User | None) -> UserChange:
-            user = _there(user, name)
-            left = tuple(token for token in user.tokens if token.token_id != token_id)
-            return UserChange(name, user.roles, left)
+            user = _existing(user, name)
+            remaining = tuple(token for token in user.tokens if token.token_id != token_id)
+            return UserChange(name, user.roles, remaining)
 
         return await self._change_user(name, change, metadata)
 
     async def revoke_certificate(self, serial: str, **metadata: Unpack[MetadataFields]) -> int:
-        """Revoke a certificate by its hexadecimal serial number."""
-        return await self._ban(RevocationChange(_normalized(serial)), metadata)
+        """Revoke a certificate immediately, including on open connections.
+
+        This applies to node certificates too, so take care to leave a quorum of nodes.
+
+        Args:
+            serial: The serial number in hexadecimal, with or without colons.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        return await self._commit_revocation(RevocationChange(_normalized(serial)), metadata)
 
     async def unrevoke_certificate(self, serial: str, **metadata: Unpack[MetadataFields]) -> int:
-        """Undo `revoke_certificate`."""
-        return await self._ban(RevocationChange(_normalized(serial), deleted=True), metadata)
+        """Undo `revoke_certificate`.
+
+        Args:
+            serial: The serial number in hexadecimal, with or without colons.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        return await self._commit_revocation(
+            RevocationChange(_normalized(serial), deleted=True), metadata
+        )
 
     async def revoke_certificates_before(
         self, owner: str, issued_before: datetime, **metadata: Unpack[MetadataFields]
     ) -> int:
-        """Revoke all certificates of one owner that became valid before a point in time."""
+        """Revoke all certificates of one owner whose validity starts before a given time.
+
+        Args:
+            owner: "user/NAME" or "node/NAME".
+            issued_before: A timezone-aware datetime, rounded down to the second.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
         cutoff_s = us_of_datetime(issued_before) // 10**6
         change = RevocationChange("", False, checked_name(owner, "owner"), cutoff_s)
-        return await self._ban(change, metadata)
+        return await self._commit_revocation(change, metadata)
 
     async def unrevoke_certificates_before(
         self, owner: str, **metadata: Unpack[MetadataFields]
     ) -> int:
-        """Undo `revoke_certificates_before`."""
-        return await self._ban(RevocationChange("", True, checked_name(owner, "owner")), metadata)
+        """Undo `revoke_certificates_before`.
 
-    async def _ban(self, mark: RevocationChange, metadata: Mapping[str, Any]) -> int:
+        Args:
+            owner: "user/NAME" or "node/NAME".
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            PermissionDeniedError: The caller is not an admin.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        return await self._commit_revocation(
+            RevocationChange("", True, checked_name(owner, "owner")), metadata
+        )
+
+    async def _commit_revocation(
+        self, change: RevocationChange, metadata: Mapping[str, Any]
+    ) -> int:
         tx = self._transaction(metadata)
-        tx._mark("", mark)
-        what = f"the ban of {mark.serial or mark.owner}"
-        return await self._session.run(committed, tx, what, "set it again: no harm is done")
+        tx._mark("", change)
+        subject = f"the revocation of {change.serial or change.owner}"
+        return await self._session.run(committed, tx, subject, "it is safe to retry")
 
-    async def _change_user(self, name: str, change: Any, metadata: Mapping[str, Any]) -> int:
-        def begin() -> Any:
+    async def _change_user(
+        self, name: str, change: Callable[[User | None], UserChange], metadata: Mapping[str, Any]
+    ) -> int:
+        def begin() -> BaseTransaction:
             return self._transaction(metadata)
 
         return await self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
@@ -178,7 +361,7 @@ def _normalized(serial: str) -> str:
     return checked_name(serial, "serial").replace(":", "").lower().lstrip("0")
 
 
-def _there(user: User | None, name: str) -> User:
+def _existing(user: User | None, name: str) -> User:
     if user is None:
-        raise NotFoundError(f"there is no user {name!r}; `statehousectl access show` lists them")
+        raise NotFoundError(f"there is no user {name!r}; `statehousectl user list` shows all users")
     return user

@@ -1,31 +1,38 @@
-"""A queue of tasks, built on appends, leases and transactions: an example of what they are for."""
+"""A task queue, built only on the public API: appends, leases and transactions."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from datetime import timedelta
+from typing import Any, Final, Self
 
+from statehouse._async.client import AsyncStatehouse
+from statehouse._async.leases import AsyncLease
+from statehouse._async.transaction import AsyncTransaction
 from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import LeaseHeldError, StatehouseError
 
-if TYPE_CHECKING:
-    from datetime import timedelta
-
-    from statehouse._async.client import AsyncStatehouse
-    from statehouse._async.leases import AsyncLease
-    from statehouse._async.transaction import AsyncTransaction
-
-_PAGE: Final = 32
-_PAUSE_S: Final = 0.25
+_PAGE_SIZE: Final = 32
+_POLL_INTERVAL_S: Final = 0.25
 
 
 class AsyncQueue:
-    """Tasks of one agent, the oldest first; each is worked on by one program at a time.
+    """A FIFO queue, stored in one agent, that leases each task to one worker at a time.
 
-    A task whose worker dies is free again after `ttl` seconds. After `attempts` of them it is put
-    aside under ``failed/``, for people to look at.
+    If a worker dies, its task becomes available again when the lease expires. A task that has used
+    up its attempts is moved to the prefix `failed/`, the dead-letter queue.
+
+    Example:
+        ```python
+        queue = AsyncQueue(client, "jobs")
+        await queue.put({"resize": "cat.png"})
+        async with await queue.claim() as task, client.begin_transaction() as tx:
+            tx.put("images", task.value["resize"], "resized")
+            task.done(tx)
+        assert await queue.claim() is None
+        ```
     """
 
     def __init__(
@@ -36,36 +43,67 @@ class AsyncQueue:
         ttl: float | timedelta = 10.0,
         attempts: int = 5,
     ) -> None:
+        """Open the queue, without contacting the cluster.
+
+        Args:
+            client: The client. The queue is in its default namespace.
+            agent_id: The agent that stores the tasks.
+            ttl: The TTL of a task's lease, in seconds or as a timedelta.
+            attempts: How many times a task is handed out before it is moved to `failed/`.
+        """
         self.client = client
         self.agent_id = agent_id
         self._ttl = ttl
         self._attempts = attempts
 
     async def put(self, task: Any) -> str:
-        """Adds a task; returns its key."""
+        """Add a task to the end of the queue.
+
+        Args:
+            task: A JSON-compatible value.
+
+        Returns:
+            The key of the task.
+
+        Raises:
+            InvalidRequestError: The value is invalid or too large.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
         return await self.client.append(self.agent_id, "tasks/", {"task": task, "attempts": 0})
 
     async def claim(self, timeout: float | timedelta = 0.0) -> AsyncTask | None:
-        """The oldest task that nobody works on; None if there is none within `timeout`."""
+        """Lease the oldest available task.
+
+        Args:
+            timeout: How long to wait for one, in seconds or as a timedelta.
+
+        Returns:
+            The task, or None if none became available. Use it as a context manager.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+            TransactionError: The attempt could not be recorded. The task stays in the queue.
+        """
         wait_s = checked_wait_s(timeout)
-        give_up_at_s = time.monotonic() + wait_s
-        while (task := await self._next()) is None and time.monotonic() < give_up_at_s:
-            await asyncio.sleep(min(_PAUSE_S, wait_s))
+        deadline_s = time.monotonic() + wait_s
+        while (task := await self._next()) is None and time.monotonic() < deadline_s:
+            await asyncio.sleep(min(_POLL_INTERVAL_S, wait_s))
         return task
 
     async def _next(self) -> AsyncTask | None:
         held = {lease.name for lease in await self.client.list_leases(self.agent_id)}
         after = ""
         while page := await self.client.list_keys(
-            self.agent_id, prefix="tasks/", limit=_PAGE, after=after
+            self.agent_id, prefix="tasks/", limit=_PAGE_SIZE, after=after
         ):
             for key in page:
-                if key not in held and (task := await self._take(key)) is not None:
+                if key not in held and (task := await self._try_claim(key)) is not None:
                     return task
             after = page[-1]
         return None
 
-    async def _take(self, key: str) -> AsyncTask | None:
+    async def _try_claim(self, key: str) -> AsyncTask | None:
         lease = self.client.lease(self.agent_id, key, ttl=self._ttl, timeout=0)
         try:
             await lease.acquire()
@@ -73,16 +111,16 @@ class AsyncQueue:
             return None
         task = None
         try:
-            task = await self._begin(key, lease)
+            task = await self._start_attempt(key, lease)
         finally:
             if task is None:
-                # Else this program would go on renewing it, and nobody could take the task.
+                # Otherwise this process would keep renewing the lease and block the task.
                 with suppress(StatehouseError):
                     await lease.release()
         return task
 
-    async def _begin(self, key: str, lease: AsyncLease) -> AsyncTask | None:
-        """Counts the attempt; None: the task was done just before, or has had its attempts."""
+    async def _start_attempt(self, key: str, lease: AsyncLease) -> AsyncTask | None:
+        """Count the attempt. Return None if the task is already done or has no attempts left."""
         record = await self.client.get(self.agent_id, key)
         if record is None:
             return None
@@ -100,21 +138,33 @@ class AsyncQueue:
 
 
 class AsyncTask:
-    """One task in the hands of this program; ``async with`` gives it back if it is not done."""
+    """A task that is leased to this worker, returned by `AsyncQueue.claim`.
+
+    As a context manager it releases the lease, so that a task that is not done can be retried.
+    """
 
     def __init__(
         self, queue: AsyncQueue, key: str, value: Any, attempt: int, lease: AsyncLease
     ) -> None:
         self.key = key
+        """The key under which the task is stored."""
         self.value = value
+        """What was passed to `AsyncQueue.put`."""
         self.attempt = attempt
-        """From 1."""
+        """The number of this attempt, starting at 1."""
         self._queue = queue
         self.lease = lease
-        """Require it in transactions that write before the task is done."""
+        """Require this lease in any transaction that writes before the task is done."""
 
     def done(self, tx: AsyncTransaction) -> None:
-        """Ends the task together with what the transaction writes, or not at all."""
+        """Remove the task from the queue, atomically with the transaction's other writes.
+
+        Args:
+            tx: The transaction. It commits only while the task's lease is held.
+
+        Raises:
+            LeaseLostError: The lease is known to be lost.
+        """
         tx.require(self.lease)
         tx.delete(self._queue.agent_id, self.key)
 
@@ -122,6 +172,6 @@ class AsyncTask:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        # Lost or not: somebody else may take the task now, unless it is done.
+        # Even if the lease was lost, the task is now either done or available again.
         with suppress(StatehouseError):
             await self.lease.release()

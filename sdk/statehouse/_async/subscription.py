@@ -1,52 +1,57 @@
-"""Reads events and acknowledges them; `SubscriptionReader` keeps the cursor."""
+"""The methods of a subscription that do I/O. Its state is in `SubscriptionReader`."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from statehouse._calls.subscription import SubscriptionReader
+from statehouse._session.drivers import AsyncSession
 from statehouse.models.events import ReplayEvent
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from statehouse._session.drivers import AwaitingSession
 
 
 class AsyncSubscription(SubscriptionReader):
-    """A durable reader of events, made by ``await`` `AsyncStatehouse.subscribe`.
+    """A durable stream of events, created by `AsyncStatehouse.subscribe`.
 
-    Iterate over it with ``async for`` and ``await ack`` each event you have handled: after a
-    restart it continues after the last acknowledged one. ``async with``, or ``await close()``, ends
-    it; the cursor stays.
+    Iterate over it, and `ack` each event after handling it. After a restart it resumes after the
+    last acknowledged event, so delivery is at least once. For exactly-once writes, use
+    `AsyncTransaction.acknowledge`. As a context manager it closes at the end of the block.
     """
 
     def __init__(
-        self, session: AwaitingSession, namespace: str, name: str, agent_id: str, prefix: str
+        self, session: AsyncSession, namespace: str, name: str, agent_id: str, prefix: str
     ) -> None:
         super().__init__(namespace, name, agent_id, prefix)
         self._session = session
 
     async def __aiter__(self) -> AsyncIterator[ReplayEvent]:
-        """The events after the position, as they are committed; ends only after `close`."""
-        async with aclosing(self._session.iterate(self._follow)) as following:
-            async for event in following:
+        """Yield the events after the acknowledged position as they are committed, until `close`."""
+        async with aclosing(self._session.iterate(self._follow)) as events:
+            async for event in events:
                 if self.closed:
                     return
                 if isinstance(event, ReplayEvent):
                     yield event
 
     async def ack(self, event: ReplayEvent | int) -> int:
-        """Acknowledges everything up to this event, or commit_ts; returns the position.
+        """Acknowledge all events up to this one. The position never moves backwards.
 
-        The position never moves back. Raises CursorMovedError if another reader of the same name
-        has moved the cursor: subscribe anew.
+        Args:
+            event: The event, or its commit_ts.
+
+        Returns:
+            The new position, a commit_ts.
+
+        Raises:
+            CursorMovedError: Another subscriber with the same name moved the cursor; subscribe
+                again.
+            OutcomeUnknownError: The cursor may have moved. Call `ack` again to find out.
         """
         return await self._session.run(self._acknowledge_event, event)
 
     async def close(self) -> None:
-        """Ends the iteration; one in another task ends within seconds. The cursor stays."""
+        """Stop iterating; an iteration in another task stops within seconds. The cursor stays."""
         self.closed = True
 
     async def __aenter__(self) -> Self:

@@ -1,28 +1,40 @@
-"""Reads and commits through a session; `ReadingTransaction` does the rest."""
+"""The methods of a transaction that do I/O. Its state is in `BaseTransaction`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Iterable
+from typing import Any, Self
 
-from statehouse._calls.transaction_reads import ReadingTransaction
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from statehouse._session.drivers import AwaitingSession
-    from statehouse.models.state import Get, Scan, StateResult
+from statehouse._calls.transaction import BaseTransaction
+from statehouse._session.drivers import AsyncSession
+from statehouse.models.state import Get, Scan, StateResult
 
 
-class AsyncTransaction(ReadingTransaction):
-    """Writes, deletes, reads and preconditions that commit together or not at all.
+class AsyncTransaction(BaseTransaction):
+    """Reads, writes and preconditions that commit atomically.
 
-    Made by `AsyncStatehouse.begin_transaction`. ``async with`` commits at its end, or aborts when
-    an exception leaves it. After the commit, `commit_ts` and `versions` are set.
+    Created by `AsyncStatehouse.begin_transaction`. As a context manager it commits at the end of
+    the block, or aborts on an exception. After the commit, `commit_ts`, `versions` and `results`
+    are set.
+
+    Transactions are serializable, by optimistic concurrency control. Writes are buffered in the
+    client. Reads see those writes on top of one snapshot, which the first read chooses. The commit
+    fails with a ConflictError if anything that was read has changed since.
+
+    Example:
+        ```python
+        await client.put("depot", "ropes", 10)
+        async with client.begin_transaction(reason="hand out a rope") as tx:
+            stock = await tx.get("depot", "ropes")
+            tx.put("depot", "ropes", stock - 1)
+            tx.increment("scout", "ropes")
+        assert tx.results == [None, 1]
+        ```
     """
 
     def __init__(
         self,
-        session: AwaitingSession,
+        session: AsyncSession,
         namespace: str,
         timeout_ms: int | None,
         metadata: bytes | None,
@@ -35,28 +47,76 @@ class AsyncTransaction(ReadingTransaction):
     async def get(
         self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
     ) -> Any:
-        """The value of the key, or `default` if it has none; reads as `get_state` does."""
+        """Read the value of a key. The commit fails if the key has changed since.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            default: Returned if the key has no value.
+            namespace: Overrides the transaction's namespace.
+
+        Returns:
+            The value, or `default`. Use `get_state` to get the version as well.
+
+        Raises:
+            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         result = await self.get_state(agent_id, key, namespace=namespace)
         return result.value if result.exists else default
 
     async def get_state(
         self, agent_id: str, key: str, *, namespace: str | None = None
     ) -> StateResult:
-        """Reads a key: this transaction's own write, else the committed value.
+        """Read a key with its version and commit. The commit fails if the key has changed since.
 
-        All reads see the state at one commit_ts, chosen by the first. `commit` raises ConflictError
-        if a key that was read has changed since. An own write has version 0 and commit_ts 0.
+        Args:
+            agent_id: The agent.
+            key: The key.
+            namespace: Overrides the transaction's namespace.
+
+        Returns:
+            The record. If the key has no value, `exists` is False. This transaction's own writes
+            have version 0 and commit_ts 0.
+
+        Raises:
+            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return await self._session.run(self._get, agent_id, key, namespace)
 
     async def get_many(
         self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
     ) -> dict[str, StateResult]:
-        """Reads several keys of an agent as `get` does, in one call; missing ones included."""
+        """Read several keys of an agent in one request, as `get_state` does.
+
+        Args:
+            agent_id: The agent.
+            keys: At most 1,024 keys.
+            namespace: Overrides the transaction's namespace.
+
+        Returns:
+            A record for each key, including missing ones, in the given order.
+
+        Raises:
+            TooLargeError: There are too many keys, or the transaction has read more than 4,096.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         return await self._session.run(self._get_many, agent_id, keys, namespace)
 
     async def read(self, *queries: Get | Scan) -> list[Any]:
-        """Several reads in one call, as the client's `read`; `commit` checks each of them."""
+        """Run several reads, across agents, in one request. The commit checks each of them.
+
+        Args:
+            *queries: At most 1,024 `Get` and `Scan` queries.
+
+        Returns:
+            One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
+
+        Raises:
+            InvalidRequestError: A query has its own `at`.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         return await self._session.run(self._read_all, queries)
 
     async def list_keys(
@@ -69,11 +129,26 @@ class AsyncTransaction(ReadingTransaction):
         reverse: bool = False,
         after: str = "",
     ) -> list[str]:
-        """Lists keys as the client's `list_keys` does, own writes included.
+        """List the keys of an agent that have a value, including this transaction's writes.
 
-        `commit` raises ConflictError if anybody has written since to a key in the stretch that was
-        walked, or to a new one there: from the first key asked for to the last one returned, or to
-        the end of the prefix.
+        The commit fails with a ConflictError if another transaction has since written or created
+        any key in the range that was read. The range ends at the last key returned if `limit` was
+        reached, and otherwise at the end of the prefix.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            namespace: Overrides the transaction's namespace.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+
+        Returns:
+            The keys in bytewise order.
+
+        Raises:
+            TooLargeError: The transaction has read more than 64 ranges.
+            TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return await self._session.run(
             self._list_keys, agent_id, prefix, namespace, limit, reverse, after
@@ -89,17 +164,42 @@ class AsyncTransaction(ReadingTransaction):
         reverse: bool = False,
         after: str = "",
     ) -> list[StateResult]:
-        """Lists keys with their values; `commit` checks them as those of `list_keys`."""
+        """Read all keys with a prefix and their values. The commit checks them as for `list_keys`.
+
+        Args:
+            agent_id: The agent.
+            prefix: The key prefix; "" means all keys.
+            namespace: Overrides the transaction's namespace.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+
+        Returns:
+            The records in bytewise order of their keys.
+
+        Raises:
+            TooLargeError: The transaction has read more than 64 ranges.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         return await self._session.run(
             self._scan, agent_id, prefix, namespace, limit, reverse, after
         )
 
     async def commit(self) -> int:
-        """Commits and returns the commit_ts.
+        """Commit the transaction, and wait until it is durable on a quorum.
 
-        Raises ConflictError (nothing was written: begin a new transaction), TransactionAbortedError
-        (nothing was written: see its `cause`; after an UnavailableError, commit the same object
-        again), OutcomeUnknownError (commit the same object again to learn the outcome).
+        Returns:
+            The commit_ts.
+
+        Raises:
+            ConflictError: A precondition failed, or something that was read has changed. Nothing
+                was written; begin a new transaction.
+            TransactionAbortedError: Nothing was written; `cause` is the reason. If that is an
+                UnavailableError, you can call `commit` again.
+            OutcomeUnknownError: It may have committed. Call `commit` again to find out; that never
+                writes twice.
+            TransactionError: It has already ended or expired, a lease or claim prevents it, or an
+                increment failed. This call wrote nothing.
         """
         return await self._session.run(self._commit)
 

@@ -1,4 +1,8 @@
-"""Buffers a transaction: its writes, what it has read, and its outcome."""
+"""The state of a transaction: buffered writes, the read set, and the outcome of the commit.
+
+Commits use optimistic concurrency control (Kung and Robinson, 1981): every key and range that was
+read is sent as a precondition, which the state machine validates when it applies the commit.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,15 @@ import os
 import random
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Final, Protocol
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits, values
+from statehouse._calls import reads
 from statehouse._calls.commit import PendingCommit
 from statehouse._session.session import Session
 from statehouse._wire import commits, requests
@@ -24,21 +30,32 @@ from statehouse.models.events import (
     SystemChange,
 )
 from statehouse.models.leases import HeldLease
-from statehouse.models.state import StateResult
+from statehouse.models.state import Get, Scan, StateResult
 from statehouse.values import Encoded
 
-Place = bytes
-"""The three names of a key, encoded."""
+KeyAddress = bytes
+"""The namespace, agent id and key, encoded as protobuf fields."""
 
+OperationResult = str | int | bool | None
 
-_OWN_COMMIT = 2**64 - 1
-"""The point of a label that names the commit of its own transaction."""
+RangeRequest = state.ListKeysRequest | state.ScanRequest | state.Query
+
+ReadCall = Callable[[Session, Any], Awaitable[tuple[list[Any], int]]]
+"""Returns its results, and the commit_ts at which they were read."""
+
+_INT64_MAX: Final = 2**63 - 1
+
+_APPEND_SUFFIX: Final = "0000000000000000-0000"
+"""As long as the suffix that the commit adds to the prefix of an append."""
+
+_OWN_COMMIT: Final = 2**64 - 1
+"""As the target of a label: the commit that sets the label."""
 
 _OPEN, _COMMITTED, _ABORTED, _EXPIRED = "open", "committed", "aborted", "expired"
 
 
 _random = random.Random()
-"""Makes transaction ids. os.urandom would release the GIL, which delays a commit under threads."""
+"""Generates transaction ids. os.urandom would release the GIL, which slows threaded callers."""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_random.seed)
 
@@ -60,29 +77,33 @@ class Subscriber(Protocol):
 
 
 class BaseTransaction:
-    """The part of a transaction that both clients share."""
+    """The part of a transaction that the blocking and the asyncio client share."""
 
     # Defaults are class attributes, to keep __init__ fast.
-    # Any, so that programs need not check for None what they read after the commit.
+    # Any rather than None, so that callers need no None check after the commit.
     commit_ts: int | Any = None
-    """The logical time of the commit; None until then."""
+    """The sequence number of the commit; None until it has committed."""
     committed_at_us: int | None = None
-    """The wall clock of the commit, microseconds since 1970 UTC; None until then."""
+    """The time of the commit, in microseconds since the Unix epoch; None until then."""
     _state = _OPEN
-    _was_tried = False
-    """Whether somebody called commit()."""
+    _commit_attempted = False
     _expires_s: float | None = None
+    _verified = False
+    _read_at: int | None = None
+    """The commit_ts of the snapshot that all reads see. The first read sets it."""
     _ranges: tuple[bytes, ...] = ()
-    """The stretches of keys that lists have walked."""
+    """The key ranges that were read, encoded."""
+    _results: dict[int, OperationResult] | None = None
+    """By operation index, for the operations that have a result."""
     _pending: PendingCommit | None = None
     _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
 
     def __init__(self, namespace: str, timeout_ms: int | None, metadata: bytes | None) -> None:
-        # A copy of a running machine repeats the random numbers; the clock tells the two apart.
+        # A cloned VM repeats the random numbers; mixing in the clock keeps the ids distinct.
         self.txn_id = f"{_random.getrandbits(128) ^ time.monotonic_ns():032x}"
-        """Shown in replays."""
+        """Identifies the transaction in events."""
         self.versions: list[int] = []
-        """The version each operation made, in order; empty until the commit."""
+        """The version that each operation created, in order; empty until the commit."""
         self.namespace = namespace
         self._operations: list[bytes] = []
         if timeout_ms is not None:
@@ -90,10 +111,21 @@ class BaseTransaction:
             self._expires_s = time.monotonic() + timeout_s
         self._preconditions: list[bytes] = []
         self._metadata = metadata
-        self._written: dict[Place, Encoded | None] = {}
-        self._read: dict[Place, StateResult] = {}
+        self._written: dict[KeyAddress, Encoded | None] = {}
+        self._read: dict[KeyAddress, StateResult] = {}
 
-    def write(
+    @property
+    def results(self) -> list[Any]:
+        """The result of each operation, in order; empty until the commit.
+
+        That is the new key for `append`, the new value for `increment`, and whether it wrote for
+        `create`. It is None for other operations, and for an increment whose key was erased before
+        a retried commit could get the result.
+        """
+        results = self._results or {}
+        return [results.get(index) for index in range(len(self.versions))]
+
+    def put(
         self,
         agent_id: str,
         key: str,
@@ -105,18 +137,42 @@ class BaseTransaction:
         if_unchanged_since: int | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Writes a value; it is encoded now, so changing the object later changes nothing.
+        """Buffer a write.
 
-        ttl: seconds after the commit until the value is deleted, by an event of its own; a later
-        write without it keeps the key. The ``if_`` conditions are about the key before this
-        transaction, as in `require`.
-        Raises InvalidValueError, TooLargeError; the transaction stays usable.
+        The value is encoded now, so mutating it later has no effect. The `if_` conditions refer to
+        the key before this transaction; if one fails, `commit` raises a ConflictError. Use
+        `if_version` for compare-and-swap. A write without `ttl` clears the key's TTL.
+
+        Args:
+            agent_id: The agent that owns the key. Its first write creates it.
+            key: At most 1,024 bytes of UTF-8.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            if_version: Commit only if the key has this version; 0 means never written.
+            if_absent: Commit only if the key has no value.
+            if_unchanged_since: Commit only if the key has not changed after this commit_ts.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+
+        Example:
+            ```python
+            await client.put("scout", "goal", "shade")
+            record = await client.get_state("scout", "goal")
+            async with client.begin_transaction() as tx:
+                tx.put("scout", "goal", "water", if_version=record.version)
+            ```
         """
         self._check_usable()
-        place = self._place(agent_id, key, namespace)
-        self._buffer(place, values.encode(value), if_version, if_absent, if_unchanged_since, ttl)
+        address = self._address(agent_id, key, namespace)
+        self._buffer(address, values.encode(value), if_version, if_absent, if_unchanged_since, ttl)
 
-    put = write
+    write = put
+    """The v1 client's name for `put`."""
 
     def delete(
         self,
@@ -128,10 +184,124 @@ class BaseTransaction:
         if_unchanged_since: int | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Deletes a key; leaves a tombstone with its own version, even if the key never existed."""
+        """Buffer a delete. It leaves a tombstone with its own version, even for a missing key.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            if_version: Commit only if the key has this version; 0 means never written.
+            if_absent: Commit only if the key has no value.
+            if_unchanged_since: Commit only if the key has not changed after this commit_ts.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         self._check_usable()
-        place = self._place(agent_id, key, namespace)
-        self._buffer(place, None, if_version, if_absent, if_unchanged_since)
+        address = self._address(agent_id, key, namespace)
+        self._buffer(address, None, if_version, if_absent, if_unchanged_since)
+
+    def append(
+        self,
+        agent_id: str,
+        prefix: str,
+        value: Any,
+        *,
+        ttl: float | timedelta | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer a write to a new key that sorts after all earlier appends to the prefix.
+
+        The commit generates the key, so concurrent appends do not conflict. Find it in `results`.
+
+        Args:
+            agent_id: The agent.
+            prefix: The start of the new key; not empty.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        self._check_usable()
+        requests.checked_name(f"{prefix}{_APPEND_SUFFIX}" if prefix else prefix, "prefix")
+        address = self._address(agent_id, prefix, namespace)
+        self._buffer_action(address, values.encode(value), ttl, state.ACTION_APPEND, None)
+
+    def increment(
+        self,
+        agent_id: str,
+        key: str,
+        amount: int = 1,
+        *,
+        ttl: float | timedelta | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer an addition to a 64-bit counter. A missing key starts at 0.
+
+        Concurrent increments do not conflict. Find the new value in `results`. `commit` raises a
+        NotAnIntegerError if the current or the new value is not a signed 64-bit integer.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            amount: A signed 64-bit integer.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        self._check_usable()
+        is_integer = isinstance(amount, int) and not isinstance(amount, bool)
+        if not is_integer or not -_INT64_MAX - 1 <= amount <= _INT64_MAX:
+            raise errors.InvalidRequestError(
+                f"amount must be a signed 64-bit integer, got {amount!r:.60}"
+            )
+        address = self._address(agent_id, key, namespace)
+        self._buffer_action(address, values.encode(amount), ttl, state.ACTION_ADD, None)
+        self._written[address] = values.UNKNOWN
+
+    def create(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        *,
+        ttl: float | timedelta | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer a write that is skipped if the key has a value.
+
+        Unlike `put(if_absent=True)`, the rest of the transaction commits either way. `results`
+        shows whether it wrote.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        self._check_usable()
+        address = self._address(agent_id, key, namespace)
+        self._buffer_action(address, values.encode(value), ttl, state.ACTION_CREATE, True)
+        self._written[address] = values.UNKNOWN
 
     def require(
         self,
@@ -143,66 +313,105 @@ class BaseTransaction:
         unchanged_since: int | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Commits only if the key, before this transaction, meets the condition.
+        """Add a precondition on a key, or on a lease.
 
-        version: it has this version (0: never written). absent: it holds no value. unchanged_since:
-        no commit after this commit_ts touched it. Otherwise `commit` raises ConflictError.
+        If a condition on a key fails, `commit` raises a ConflictError. Conditions refer to the key
+        before this transaction.
 
-        ``require(lease)`` commits only while this very lease lasts. Otherwise `commit` raises
-        LeaseLostError, or StaleOwnerError for a claim.
+        `require(lease)` is the fencing check: the transaction commits only if that acquisition of
+        the lease is still in force. Otherwise `commit` raises a LeaseLostError, or a
+        StaleOwnerError for a claim. This method raises the same error if the loss is already known.
+
+        Args:
+            agent_id: The agent that owns the key, or a lease or claim.
+            key: The key.
+            version: The key must have this version; 0 means never written.
+            absent: The key must have no value.
+            unchanged_since: The key must not have changed after this commit_ts.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: A key has no condition, or there are more than 4,096 preconditions.
+            TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
         if isinstance(agent_id, HeldLease):
             agent_id.check()
             self._require(commits.expects_lease(agent_id))
             return
-        place = self._place(agent_id, key, namespace)
-        if not self._add_conditions(place, version, absent, unchanged_since):
+        address = self._address(agent_id, key, namespace)
+        if not self._add_conditions(address, version, absent, unchanged_since):
             raise errors.InvalidRequestError("require() needs version, absent or unchanged_since")
 
     def label(
         self, agent_id: str, name: str, at: int | None = None, *, namespace: str | None = None
     ) -> None:
-        """Sets a label of the agent to this very commit, or to a commit_ts reached before."""
+        """Buffer the creation of a label, or the move of an existing one.
+
+        Args:
+            agent_id: The agent.
+            name: The label; see `Statehouse.label`.
+            at: The commit_ts to point to. Defaults to the commit of this transaction.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
         self._check_usable()
         at = _OWN_COMMIT if at is None else at
         if not isinstance(at, int) or isinstance(at, bool) or at < 1:
             raise errors.InvalidRequestError(
-                f"at is {at!r:.60}; in a transaction a label is set to a commit_ts from 1: resolve"
-                " other points first, as_of(...).commit_ts"
+                f"at must be a commit_ts of at least 1 in a transaction, got {at!r:.60}; resolve"
+                " a time or a label first with as_of(...).commit_ts"
             )
         mark = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
         self._mark(agent_id, mark, namespace=namespace)
 
     def remove_agent(self, agent_id: str) -> None:
-        """Removes an agent, but only if this transaction's reads and conditions hold.
+        """Buffer the removal of an agent, conditional on this transaction's reads.
 
         It must be the transaction's only operation.
 
         Args:
-            agent_id: The agent. If it does not exist, `commit` raises TransactionAbortedError,
+            agent_id: The agent. If it does not exist, `commit` raises a TransactionAbortedError
                 whose cause is an AgentNotFoundError.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
         self._mark(agent_id, RemovalChange())
 
     def acknowledge(self, subscription: Subscriber, event: ReplayEvent | int) -> None:
-        """Acknowledges everything up to an event of a subscription, with this commit.
+        """Acknowledge all events of a subscription up to one, atomically with this commit.
 
-        The writes and the acknowledgement happen together or not at all, so each event has its
-        effect exactly once. `commit` raises CursorMovedError if another reader moved the cursor.
+        This gives exactly-once processing for writes to the cluster. `commit` raises a
+        CursorMovedError if another subscriber has moved the cursor.
+
+        Args:
+            subscription: The subscription that delivered the event.
+            event: The event, or its commit_ts.
+
+        Raises:
+            StatehouseError: The subscription is closed.
+            TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
         position = subscription.acknowledgement_of(event)
-        own = [mark.position for _, one, mark in self._acknowledged if one is subscription]
+        own = [mark.position for _, other, mark in self._acknowledged if other is subscription]
         if position is not None and position > max(own, default=-1):
             self._acknowledge(subscription, subscription.mark_at(position))
 
     def abort(self) -> None:
-        """Discards the transaction; a second abort does nothing.
+        """Discard the transaction. Calling this again has no effect.
 
-        Raises TransactionFinishedError after a commit, and OutcomeUnknownError if a commit was sent
-        and its outcome is unknown.
+        Raises:
+            TransactionFinishedError: It has already committed.
+            OutcomeUnknownError: A commit was sent, and its outcome is unknown.
         """
         if self._state == _COMMITTED:
             raise errors.TransactionFinishedError(
@@ -211,23 +420,24 @@ class BaseTransaction:
         if self._is_in_doubt():
             raise errors.OutcomeUnknownError(
                 f"transaction {self.txn_id} was sent and may be committed; call commit() again to"
-                " learn it"
+                " find out"
             )
         if self._state == _OPEN:
             self._end(_ABORTED)
 
+    # -- Committing -------------------------------------------------------------------------------
+
     def _is_unfinished(self) -> bool:
-        """Whether it was neither committed nor aborted."""
         return self._state != _COMMITTED and self._state != _ABORTED
 
-    # `warn` is bound here: a program's last transactions may outlive its modules.
+    # `warn` is bound here because modules may be gone at interpreter shutdown.
     def __del__(self, warn: Callable[..., None] = warnings.warn) -> None:
-        if self._state == _OPEN and self._operations and not self._was_tried:
-            forgotten = f"{self!r} was never committed, so nothing was written"
-            warn(f"{forgotten}: call commit(), or use `with`", RuntimeWarning, stacklevel=2)
+        if self._state == _OPEN and self._operations and not self._commit_attempted:
+            message = f"{self!r} was never committed, so nothing was written"
+            warn(f"{message}: call commit(), or use `with`", RuntimeWarning, stacklevel=2)
 
     async def _commit(self, session: Session) -> int:
-        self._was_tried = True
+        self._commit_attempted = True
         if not self._is_in_doubt():
             self._check_usable()
         pending = self._pending
@@ -238,16 +448,24 @@ class BaseTransaction:
         except errors.TransactionError as error:
             if isinstance(error, errors.OutcomeUnknownError):
                 error.transaction = self
-            if not _may_be_sent_again(error):
+            if not _is_retryable(error):
                 self._end(_ABORTED)
             elif not pending.uncertain:
-                # More may be added before the next try, which then is another request.
+                # The caller may add operations before retrying, so build a new request.
                 self._pending = None
             self._check_cursors(error)
             raise
         return self._record_commit(response)
 
     def _record_commit(self, response: state.CommitResponse) -> int:
+        if self._results is not None:
+            for result in response.results:
+                outcome: OperationResult = not result.skipped
+                if result.HasField("key"):
+                    outcome = result.key
+                elif result.HasField("sum"):
+                    outcome = result.sum
+                self._results[result.operation] = outcome
         self.commit_ts = response.commit_ts
         self.committed_at_us = response.committed_at_us
         self.versions = response.versions[:]
@@ -257,20 +475,20 @@ class BaseTransaction:
         return response.commit_ts
 
     def _check_cursors(self, error: errors.TransactionError) -> None:
-        """Raises CursorMovedError if the conflict is about the cursor of a subscription."""
+        """Raise CursorMovedError if the conflict is on the cursor of a subscription."""
         if not isinstance(error, errors.ConflictError):
             return
         moved = {conflict.key for conflict in error.conflicts if not conflict.agent_id}
         for _, _, mark in self._acknowledged:
             if f"cursor {mark.name}" in moved:
                 raise errors.CursorMovedError(
-                    f"nothing was committed: another reader has moved the cursor {mark.name!r};"
-                    " subscribe anew to continue from it",
+                    f"nothing was committed: another subscriber has moved the cursor {mark.name!r};"
+                    " subscribe again to continue from its position",
                     error.conflicts,
                 ) from None
 
     def _abort_on_error(self) -> None:
-        """Ends a block left by an exception; a commit already sent stays in doubt."""
+        """Abort, unless a commit was sent whose outcome is unknown."""
         if self._is_unfinished() and not self._is_in_doubt():
             self._end(_ABORTED)
 
@@ -278,28 +496,44 @@ class BaseTransaction:
         count = len(self._operations)
         return f"<{type(self).__name__} {self.txn_id}: {self._state}, {count} operations>"
 
-    def _place(self, agent_id: str, key: str, namespace: str | None) -> Place:
+    # -- Buffering --------------------------------------------------------------------------------
+
+    def _address(self, agent_id: str, key: str, namespace: str | None) -> KeyAddress:
         return commits.place(self.namespace if namespace is None else namespace, agent_id, key)
 
     def _request(self, kind: type[Any], namespace: str | None, **fields: Any) -> Any:
-        inside = self.namespace if namespace is None else namespace
-        return requests.build(kind, namespace=inside, **fields)
+        namespace = self.namespace if namespace is None else namespace
+        return requests.build(kind, namespace=namespace, **fields)
 
     def _buffer(
         self,
-        place: Place,
+        address: KeyAddress,
         value: Encoded | None,
         if_version: int | None,
         if_absent: bool,
         if_unchanged_since: int | None,
         ttl: float | timedelta | None = None,
     ) -> None:
-        self._check_room()
+        self._check_operation_limit()
         ttl_us = self._ttl_us(ttl)
         if if_version is not None or if_absent or if_unchanged_since is not None:
-            self._add_conditions(place, if_version, if_absent, if_unchanged_since)
-        self._operations.append(commits.operation(place, value, ttl_us))
-        self._written[place] = value
+            self._add_conditions(address, if_version, if_absent, if_unchanged_since)
+        self._operations.append(commits.operation(address, value, ttl_us))
+        self._written[address] = value
+
+    def _buffer_action(
+        self,
+        address: bytes,
+        value: Encoded,
+        ttl: float | timedelta | None,
+        action: int,
+        result: OperationResult,
+    ) -> None:
+        self._check_operation_limit()
+        ttl_us = self._ttl_us(ttl)
+        self._results = self._results or {}
+        self._results[len(self._operations)] = result
+        self._operations.append(commits.operation(address, value, ttl_us, action))
 
     def _ttl_us(self, ttl: float | timedelta | None) -> int:
         if ttl is None:
@@ -314,11 +548,11 @@ class BaseTransaction:
         if_version: int | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Records a mark; cursors and rules have no agent, users and roles no namespace either."""
-        self._check_room()
+        """Buffer a system record. Cursors and rules have no agent; auth records no namespace."""
+        self._check_operation_limit()
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
-        made = requests.mark(mark, if_version)
-        message = self._request(state.Operation, namespace, mark=made, **fields)
+        encoded = requests.mark(mark, if_version)
+        message = self._request(state.Operation, namespace, mark=encoded, **fields)
         if mark.kind in ("user", "role", "ban"):
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
@@ -327,31 +561,31 @@ class BaseTransaction:
         self._mark("", mark, if_version=subscription.version, namespace=subscription.namespace)
         self._acknowledged += ((len(self._operations) - 1, subscription, mark),)
 
-    def _check_room(self) -> None:
+    def _check_operation_limit(self) -> None:
         if len(self._operations) >= limits.TRANSACTION_OPERATIONS_MAX:
-            raise too_many("operations", limits.TRANSACTION_OPERATIONS_MAX)
+            raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX)
 
     def _add_conditions(
-        self, place: Place, version: int | None, absent: bool, unchanged_since: int | None
+        self, address: KeyAddress, version: int | None, absent: bool, unchanged_since: int | None
     ) -> bool:
-        """Records the given conditions; False if there are none."""
+        """Add the given preconditions, and return whether there were any."""
         if version is not None:
             expected = requests.checked_number(version, "version")
-            self._require(commits.expects_version(place, expected))
+            self._require(commits.expects_version(address, expected))
         if absent:
-            self._require(commits.expects_absent(place))
+            self._require(commits.expects_absent(address))
         if unchanged_since is not None:
             since = requests.checked_number(unchanged_since, "unchanged_since")
-            self._require(commits.expects_unchanged_since(place, since))
+            self._require(commits.expects_unchanged_since(address, since))
         return version is not None or absent or unchanged_since is not None
 
     def _require(self, precondition: bytes) -> None:
         if len(self._preconditions) >= limits.TRANSACTION_PRECONDITIONS_MAX:
-            raise too_many("preconditions", limits.TRANSACTION_PRECONDITIONS_MAX)
+            raise _too_many("preconditions", limits.TRANSACTION_PRECONDITIONS_MAX)
         self._preconditions.append(precondition)
 
     def _fields(self) -> list[bytes]:
-        """The request without its op id; raises TransactionAbortedError if it is too large."""
+        """Encode the commit request, except for its idempotency key."""
         txn_id = commits.TXN_ID + self.txn_id.encode()
         fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
         if self._read:
@@ -362,9 +596,9 @@ class BaseTransaction:
             fields.append(commits.field(commits.METADATA, self._metadata))
         size = sum(map(len, fields))
         if size > limits.TRANSACTION_BYTES_MAX:
-            found, advice = f"the transaction takes {size} bytes", "commit it in parts"
+            problem, advice = f"the transaction takes {size} bytes", "split it up"
             cause = errors.TooLargeError.over(
-                "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, found, advice
+                "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, problem, advice
             )
             raise errors.TransactionAbortedError(f"nothing was committed: {cause}", cause)
         return fields
@@ -378,7 +612,7 @@ class BaseTransaction:
             )
         if self._is_in_doubt():
             raise errors.OutcomeUnknownError(
-                f"transaction {self.txn_id} was sent and may be committed; only commit() can follow"
+                f"transaction {self.txn_id} was sent and may be committed; only commit() is allowed"
             )
         expired = self._expires_s is not None and time.monotonic() >= self._expires_s
         if expired or self._state == _EXPIRED:
@@ -396,21 +630,228 @@ class BaseTransaction:
 
     def _end(self, state: str) -> None:
         self._state = state
-        # Its op id is given up with it.
+        # This also releases its idempotency key.
         self._pending = None
 
+    # -- Reads ------------------------------------------------------------------------------------
 
-def _may_be_sent_again(error: errors.StatehouseError) -> bool:
+    async def _get(
+        self, session: Session, agent_id: str, key: str, namespace: str | None
+    ) -> StateResult:
+        self._check_usable()
+        address = self._address(agent_id, key, namespace)
+        if address in self._written:
+            return self._own_write(address, key)
+        if address in self._read:
+            return self._read[address]
+        read = partial(reads.get_place, session, address, key, verified=self._verified)
+        result = await read(self._read_at)
+        if self._read_at is None:
+            self._read_at = result.served_at
+        elif result.served_at != self._read_at:
+            # A concurrent first read chose the snapshot while this one was in flight.
+            result = await read(self._read_at)
+        return self._record_read(address, result)
+
+    async def _get_many(
+        self, session: Session, agent_id: str, keys: Iterable[str], namespace: str | None
+    ) -> dict[str, StateResult]:
+        self._check_usable()
+        request = self._request(
+            state.GetManyRequest, namespace, agent_id=agent_id, keys=keys, verified=self._verified
+        )
+        addresses = {key: self._address(agent_id, key, namespace) for key in request.keys}
+        known = self._written.keys() | self._read.keys()
+        request.keys[:] = [key for key, address in addresses.items() if address not in known]
+        if request.keys:
+            for result in await self._read_at_snapshot(session, _read_many, request):
+                self._record_read(addresses[result.key], result)
+        return {
+            key: self._own_write(address, key) if address in self._written else self._read[address]
+            for key, address in addresses.items()
+        }
+
+    async def _list_keys(self, session: Session, *key_range: Any) -> list[str]:
+        results = await self._read_range(session, state.ListKeysRequest, _read_keys, *key_range)
+        return [result.key for result in results]
+
+    async def _scan(self, session: Session, *key_range: Any) -> list[StateResult]:
+        return await self._read_range(session, state.ScanRequest, reads.scan, *key_range)
+
+    async def _read_range(
+        self,
+        session: Session,
+        kind: type[state.ListKeysRequest | state.ScanRequest],
+        read: ReadCall,
+        agent_id: str,
+        prefix: str,
+        namespace: str | None,
+        limit: int | None,
+        reverse: bool,
+        after: str,
+    ) -> list[StateResult]:
+        """Read one page of a key range, with this transaction's writes applied."""
+        self._check_usable()
+        page = requests.page(prefix, limit, after, reverse)
+        request = self._request(
+            kind, namespace, agent_id=agent_id, prefix=prefix, page=page, verified=self._verified
+        )
+        if limit == 0:
+            return []
+        own = self._own_writes_in(request)
+        return self._merge_page(
+            request, limit, own, await self._read_at_snapshot(session, read, request)
+        )
+
+    async def _read_all(self, session: Session, queries: tuple[Get | Scan, ...]) -> list[Any]:
+        self._check_usable()
+        if any(query.at is not None for query in queries):
+            raise errors.InvalidRequestError(
+                "a transaction reads from one snapshot; use the client to read at another point"
+            )
+        messages = [requests.query(query.namespace or self.namespace, query) for query in queries]
+        own = [[] if item.HasField("key") else self._own_writes_in(item) for item in messages]
+        request = requests.build(state.ReadManyRequest, queries=messages, verified=self._verified)
+        stored = await self._read_at_snapshot(session, reads.read_many, request) if queries else []
+        results: list[Any] = []
+        for query, message, own_writes, result in zip(queries, messages, own, stored, strict=True):
+            if isinstance(query, Get):
+                address = self._address(query.agent_id, query.key, query.namespace)
+                if address in self._written:
+                    results.append(self._own_write(address, query.key))
+                else:
+                    results.append(self._record_read(address, result))
+            elif query.limit == 0:
+                results.append([])
+            else:
+                results.append(self._merge_page(message, query.limit, own_writes, result))
+        return results
+
+    def _record_read(self, address: bytes, result: StateResult) -> StateResult:
+        """Add a key to the read set, and return the result of its first read."""
+        if address not in self._read:
+            self._require(commits.expects_version(address, result.version))
+            self._read[address] = result
+        return self._read[address]
+
+    def _merge_page(
+        self,
+        request: RangeRequest,
+        limit: int | None,
+        own: list[StateResult],
+        committed: list[StateResult],
+    ) -> list[StateResult]:
+        """Apply buffered writes to a page, and add the range that it covers to the read set."""
+        reverse = request.page.reverse
+        if limit is not None and len(committed) == request.page.limit:
+            # Buffered writes after the end of this page belong to the next page.
+            end = committed[-1].key
+            own = [result for result in own if not _is_after(result.key, end, reverse)]
+        by_key = {result.key: result for result in (*committed, *own)}
+        live = [result for result in by_key.values() if result.exists]
+        page = sorted(live, key=lambda result: result.key, reverse=reverse)[:limit]
+        last = page[-1].key if len(page) == limit else ""
+        self._record_range(request, last)
+        return page
+
+    def _require_unwritten(self, agent_id: str, prefix: str, since: int) -> None:
+        """Fail the commit if any key with the prefix was written after commit_ts `since`."""
+        self._read_at = since
+        self._record_range(
+            self._request(state.ListKeysRequest, None, agent_id=agent_id, prefix=prefix), ""
+        )
+
+    def _record_range(self, request: RangeRequest, last: str) -> None:
+        """Add a range to the read set, up to the key `last`; "" means the end of the prefix."""
+        key_range = state.KeyRange(
+            namespace=request.namespace,
+            agent_id=request.agent_id,
+            prefix=request.prefix,
+            after=request.page.after,
+            last=last,
+            reverse=request.page.reverse,
+            commit_ts=self._read_at or 0,
+        )
+        encoded = commits.field(commits.RANGE, key_range.SerializeToString())
+        if encoded in self._ranges:
+            return
+        if len(self._ranges) == limits.TRANSACTION_RANGES_MAX:
+            raise _too_many("ranges", limits.TRANSACTION_RANGES_MAX)
+        self._ranges += (encoded,)
+
+    def _own_write(self, address: bytes, key: str) -> StateResult:
+        written = self._written[address]
+        if written == values.UNKNOWN:
+            raise errors.InvalidRequestError(
+                f"the value of key {key!r} after increment() or create() is only known at commit"
+                " time; read it before that call or after the commit"
+            )
+        if written is None:
+            return StateResult(None, 0, 0, False, key)
+        return StateResult(values.decode(*written), 0, 0, True, key)
+
+    def _own_writes_in(self, request: RangeRequest) -> list[StateResult]:
+        """Return the buffered writes and deletes within a range.
+
+        Also raises the request's page limit by the number of deletes, which may each remove a
+        result.
+        """
+        page, own = request.page, []
+        for address in self._written:
+            # An address is a valid encoding of a GetRequest.
+            names = state.GetRequest.FromString(address)
+            if (
+                (names.namespace, names.agent_id) == (request.namespace, request.agent_id)
+                and names.key.startswith(request.prefix)
+                and (not page.after or _is_after(names.key, page.after, page.reverse))
+            ):
+                own.append(self._own_write(address, names.key))
+        if page.HasField("limit"):
+            page.limit += sum(not result.exists for result in own)
+        return own
+
+    async def _read_at_snapshot(self, session: Session, read: ReadCall, request: Any) -> list[Any]:
+        if self._read_at is not None:
+            request.at.commit_ts = self._read_at
+        results, served_at = await read(session, request)
+        if self._read_at is None:
+            self._read_at = served_at
+        elif served_at != self._read_at:
+            request.at.commit_ts = self._read_at
+            results, _ = await read(session, request)
+        return results
+
+
+async def _read_many(
+    session: Session, request: state.GetManyRequest
+) -> tuple[list[StateResult], int]:
+    results = await reads.get_many(session, request)
+    return results, results[0].served_at
+
+
+async def _read_keys(
+    session: Session, request: state.ListKeysRequest
+) -> tuple[list[StateResult], int]:
+    """List keys as records without values."""
+    responses: list[state.ListKeysResponse] = await session.collect(request)
+    keys = [key for response in responses for key in response.keys]
+    return [StateResult(None, 0, 0, True, key) for key in keys], responses[0].served_at
+
+
+def _is_after(key: str, other: str, reverse: bool) -> bool:
+    return key < other if reverse else key > other
+
+
+def _is_retryable(error: errors.StatehouseError) -> bool:
     if isinstance(error, errors.TransactionAbortedError):
         return isinstance(error.cause, errors.UnavailableError)
     return isinstance(error, errors.OutcomeUnknownError)
 
 
-def too_many(what: str, maximum: int) -> errors.TooLargeError:
-    """The error for a transaction with more than `maximum` operations, preconditions or ranges."""
+def _too_many(what: str, maximum: int) -> errors.TooLargeError:
+    """Return the error for a transaction that exceeds a count limit."""
     return errors.TooLargeError(
-        f"one transaction holds at most {maximum} {what} (transaction_{what}_max); commit it in"
-        " parts",
+        f"one transaction holds at most {maximum} {what} (transaction_{what}_max); split it up",
         f"transaction_{what}_max",
         maximum,
         maximum + 1,
@@ -418,14 +859,14 @@ def too_many(what: str, maximum: int) -> errors.TooLargeError:
 
 
 async def committed(session: Session, tx: BaseTransaction, what: str, advice: str) -> int:
-    """Commits; raises the cause itself in place of TransactionAbortedError.
+    """Commit, and raise the cause itself instead of a TransactionAbortedError.
 
-    `what` and `advice` complete the text of an OutcomeUnknownError.
+    `what` and `advice` complete the message of an OutcomeUnknownError.
     """
     try:
         return await tx._commit(session)
     except errors.TransactionAbortedError as error:
         raise (error.cause or error) from None
     except errors.OutcomeUnknownError as error:
-        text = f"{what} may or may not be done; {advice} ({error.cause})"
+        text = f"{what} may or may not have been committed; {advice} ({error.cause})"
         raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None

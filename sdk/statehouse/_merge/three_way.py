@@ -12,9 +12,9 @@ from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
 from statehouse.models.merge import (
     Choice,
-    Choose,
     MergedKey,
     Resolver,
+    Strategy,
     Word,
 )
 
@@ -32,19 +32,19 @@ class Outcome:
 class Choices:
     """The user's decisions about conflicts."""
 
-    def __init__(self, choose: Choose | None, resolve: Resolver | None) -> None:
-        if choose is None:
-            choose = {}
-        chosen = choose if isinstance(choose, Mapping) else {"": choose}
+    def __init__(self, strategy: Strategy | None, resolve: Resolver | None) -> None:
+        if strategy is None:
+            strategy = {}
+        chosen = strategy if isinstance(strategy, Mapping) else {"": strategy}
         self._by_prefix: dict[str, Choice] = {"": resolve or "error", **chosen}
         for prefix, choice in chosen.items():
             if not isinstance(prefix, str):
                 raise InvalidRequestError(
-                    f"choose names the prefix {prefix!r:.60}; prefixes of keys are strings"
+                    f"strategy names the prefix {prefix!r:.60}; prefixes of keys are strings"
                 )
             if not (callable(choice) or choice in WORDS):
                 raise InvalidRequestError(
-                    f"choose[{prefix!r}] is {choice!r:.60}; choose one of {', '.join(WORDS)}, or"
+                    f"strategy[{prefix!r}] is {choice!r:.60}; choose one of {', '.join(WORDS)}, or"
                     " give a function of key, base, ours, theirs"
                 )
         if resolve is not None and not callable(resolve):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     Batches = AsyncGenerator[Iterable[Any], None]
 
-Kind = TypeVar("Kind", bound="BlockingSession | AwaitingSession")
+Kind = TypeVar("Kind", bound="BlockingSession | AsyncSession")
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
@@ -122,7 +122,7 @@ def _finish(work: Coroutine[Any, Any, Result]) -> Result:
     raise RuntimeError("a call of the blocking client was suspended")
 
 
-class AwaitingSession(Session):
+class AsyncSession(Session):
     """The session of a client for asyncio; belongs to one event loop."""
 
     def __init__(self, config: ClientConfig) -> None:

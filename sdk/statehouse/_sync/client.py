@@ -1,66 +1,139 @@
 # Generated from _async/client.py by scripts/generate_sync.py; do not edit.
-"""Connects to a cluster: the client, its transactions and views of the past."""
+"""The client, and the two views that wrap it: claims and point-in-time reads."""
 
 from __future__ import annotations
 
 import math
 import os
 import time
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from collections.abc import (
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime, timedelta
+from os import PathLike
+from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 
+from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import config
-from statehouse._calls import cluster, history, leases, reads
+from statehouse._calls import (
+    cluster,
+    erasure,
+    forks,
+    history,
+    labels,
+    leases,
+    merging,
+    reads,
+    replay,
+    retention,
+    subscription,
+)
+from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._merge.three_way import Choices
 from statehouse._session.drivers import BlockingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
-from statehouse._sync import undo
-from statehouse._sync.as_of import AsOf
 from statehouse._sync.auth import Auth
 from statehouse._sync.cluster import Cluster
-from statehouse._sync.effects import Effects
-from statehouse._sync.leases import Claim, Lease
-from statehouse._sync.reads import Reads
+from statehouse._sync.effects import STATE_METADATA, Action, EffectStore, Unknown
+from statehouse._sync.leases import Lease
+from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
-from statehouse._wire import requests
-from statehouse._wire.requests import checked_name, checked_wait_s
-from statehouse.errors import ConflictError, CursorMovedError, InvalidRequestError, NotFoundError
+from statehouse._wire import commits, requests
+from statehouse._wire.requests import (
+    Request,
+    checked_name,
+    checked_number,
+    checked_us,
+    checked_wait_s,
+)
+from statehouse.errors import (
+    ConflictError,
+    CursorMovedError,
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+)
+from statehouse.limits import METADATA_CAUSES_MAX
+from statehouse.managed import (
+    CHECKPOINTS,
+    PENDING_WRITES,
+    check_erasable,
+    check_erasable_before,
+    check_unmanaged,
+)
+from statehouse.models.activity import Activity, RecentAgents, RecentRuns
+from statehouse.models.diff import Diff
+from statehouse.models.effects import BEGUN, Effect
+from statehouse.models.events import (
+    ErasureChange,
+    MetadataFields,
+    Progress,
+    ReplayEvent,
+    RuleChange,
+    TransactionFields,
+    format_event_pretty,
+    format_event_verbose,
+)
+from statehouse.models.explanation import Explanation
+from statehouse.models.history import (
+    Cursor,
+    ForkPoint,
+    Head,
+    KeyBlame,
+    KeyVersion,
+    Label,
+    Lineage,
+    Verification,
+)
+from statehouse.models.leases import HeldLease, LeaseHolder
+from statehouse.models.merge import Merge, Resolver, Strategy
+from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
+from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from datetime import timedelta
-    from os import PathLike
-
-    from statehouse.models.events import MetadataFields, TransactionFields
-    from statehouse.models.leases import LeaseHolder
-    from statehouse.models.state import At
-
-
-Request = TypeVar("Request")
 Result = TypeVar("Result")
 
+_MAX_AGE_US_MAX: Final = 10**18
 
-class Statehouse(Reads, Effects):
-    """A client of one cluster; make one and share it among threads.
+_EFFECT_TTL_S_MAX: Final = 10.0
+"""After a crash, the next owner of a claim waits at most this long for an effect's lease."""
 
-        with Statehouse("localhost:50051") as client:
-            client.put("scout", "goal", {"find": "water"}, reason="the user asked")
-            goal = client.get("scout", "goal")
 
-    - one key: `put`, `delete`, `create`, `add`, `append`; several, all or none: `begin_transaction`
-    - read, decide and write, without races: `transact`
-    - read: `get`, `get_state`, `scan_prefix`, `snapshot`; with ``at=``, as it was then
-    - how it came so: `replay`, `history`, `explain`, `diff`; what if: `fork`, `merge`
+class Statehouse:
+    """The asyncio client for a Statehouse cluster.
 
-    - url: ``host:port``, or several, in a list or separated by commas (localhost:50051). One live
-      node is enough: the client learns the others from it.
-    - namespace: of calls that name none ("default")
-    - timeout: seconds that each call may take with all its retries (30)
-    - credentials: the file that `statehousectl` made for this user, which has a url, too; "": none
-    - tracing: whether calls make spans of OpenTelemetry (no)
+    Create one and share it among threads. It connects on the first call, finds
+    the leader, and retries during a failover without ever applying a write twice.
 
-    What is left out comes from the environment, such as STATEHOUSE_URL, else it is the default in
-    brackets. The first call connects.
+    - Write one key with `put`, `delete`, `create`, `increment` or `append`.
+    - Write several keys atomically with `begin_transaction`, or read and write with `transact`.
+    - Read with `get`, `get_state`, `scan_prefix` or `snapshot`. Pass `at=` to read the past.
+    - Inspect history with `replay`, `history`, `explain` and `diff`.
+    - Branch with `fork` and `merge`.
+    - Administer the cluster through `auth` and `cluster`.
+
+    Each commit has a commit_ts: its sequence number in the cluster. A *point* in history is a
+    commit_ts, a timezone-aware datetime, or a label of the agent. Reads are linearizable unless you
+    pass `stale=True`.
+
+    Besides the errors that it lists, any method that contacts the cluster can raise
+    InvalidRequestError for a bad argument, PermissionDeniedError, or UnavailableError. When a
+    transaction fails for such a reason, it is the `cause` of a TransactionError. Methods that
+    return an iterator send their request, and raise these errors, during iteration.
+
+    Example:
+        ```python
+        with Statehouse() as client:
+            client.put("scout", "goal", {"find": "water"}, reason="user request")
+            assert client.get("scout", "goal") == {"find": "water"}
+        ```
     """
 
     def __init__(
@@ -72,28 +145,710 @@ class Statehouse(Reads, Effects):
         credentials: str | PathLike[str] | None = None,
         tracing: bool | None = None,
     ) -> None:
+        """Configure the client, without connecting.
+
+        Args:
+            url: A `host:port`, or several in a list or separated by commas. One live node is enough
+                to discover the others. Defaults to STATEHOUSE_URL, then to the URL in the
+                credentials, then to localhost:50051.
+            namespace: The default for all calls. Defaults to STATEHOUSE_NAMESPACE, then to
+                "default".
+            timeout: The deadline of each call including its retries, in seconds or as a timedelta.
+                Defaults to STATEHOUSE_TIMEOUT, then to 30 seconds.
+            credentials: The path of a credentials file from `statehousectl`, which enables TLS.
+                Defaults to STATEHOUSE_CREDENTIALS; "" means none.
+            tracing: Emit OpenTelemetry spans. Defaults to STATEHOUSE_TRACING, then to False.
+
+        Raises:
+            InvalidRequestError: A setting is invalid.
+        """
         self._config = config.resolve(url, namespace, timeout, os.environ, credentials, tracing)
         self._session = open_session(BlockingSession, self._config)
         self.auth = Auth(self._session, self._config)
+        """Users, roles, tokens and certificate revocation."""
         self.cluster = Cluster(self._session)
+        """Node status, membership, leadership and backups."""
+
+    @property
+    def namespace(self) -> str:
+        """The default namespace of this client."""
+        return self._config.namespace
 
     @property
     def timeout(self) -> float:
-        """Seconds each call may take with all its retries."""
+        """The deadline of each call including its retries, in seconds."""
         return self._config.timeout_s
 
-    # -- the cluster ----------------------------------------------------------------------------
-
     def health(self) -> str:
-        """ "ok" if a node serves and knows a leader; raises ConnectionError after a few seconds."""
+        """Check that a node is serving and knows a leader.
+
+        Returns:
+            The string "ok".
+
+        Raises:
+            ConnectionError: No node is reachable, or none became ready within about 5 seconds.
+        """
         return self._session.run(cluster.health)
 
     def version(self) -> tuple[str, str]:
-        """The version and the git sha of one node."""
+        """Return the server version of one node.
+
+        Returns:
+            The version and the git commit hash.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
         status = self.cluster.status()
         return status.version, status.git_sha
 
-    # -- transactions ---------------------------------------------------------------------------
+    def close(self) -> None:
+        """Close all connections. Calls in flight in other threads fail."""
+        self._session.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Statehouse {','.join(self._config.endpoints)} namespace={self.namespace!r}>"
+
+    # -- Reads ------------------------------------------------------------------------------------
+
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Any:
+        """Read the value of a key.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            default: Returned if the key has no value.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            The value, or `default`. Use `get_state` to get the version as well.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+
+        Example:
+            ```python
+            first = client.put("scout", "mood", "calm")
+            client.put("scout", "mood", "curious")
+            assert client.get("scout", "mood") == "curious"
+            assert client.get("scout", "mood", at=first) == "calm"
+            assert client.get("scout", "steps", default=0) == 0
+            ```
+        """
+        result = self.get_state(agent_id, key, namespace, at=at, stale=stale, verified=verified)
+        return result.value if result.exists else default
+
+    def get_state(
+        self,
+        agent_id: str,
+        key: str,
+        namespace: str | None = None,
+        *,
+        at: At | None = None,
+        version: int | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> StateResult:
+        """Read a key with its version and commit.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            namespace: Overrides the client's namespace.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            version: Read this version of the key; versions start at 1. Excludes `at`.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            The record. If the key is missing or deleted, `exists` is False.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+
+        Example:
+            ```python
+            commit_ts = client.put("scout", "mood", "calm")
+            record = client.get_state("scout", "mood")
+            assert (record.value, record.version, record.commit_ts) == ("calm", 1, commit_ts)
+            ```
+        """
+        if at is None and version is None and not (stale or verified) and preview_bytes is None:
+            # Fast path: the most common read builds no protobuf message.
+            namespace = self.namespace if namespace is None else namespace
+            address = commits.place(namespace, agent_id, key)
+            return self._session.run(reads.get_place, address, key, None)
+        fields: dict[str, Any] = {"agent_id": agent_id, "key": key, "at": at, "version": version}
+        fields |= {"preview_bytes": preview_bytes, "verified": verified}
+        request = self._request(state.GetRequest, namespace, stale=stale, **fields)
+        if version == 0:
+            return StateResult(None, 0, 0, False, key)
+        return self._session.run(
+            reads.get_place, request.SerializeToString(), key, None, stale, bool(verified)
+        )
+
+    def get_state_at_version(
+        self, agent_id: str, key: str, version: int, namespace: str | None = None
+    ) -> StateResult:
+        """Read one version of a key. The v1 form of `get_state(version=...)`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            version: The version; versions start at 1.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The record. If there is no such version, or it is a tombstone, `exists` is False.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self.get_state(agent_id, key, namespace, version=version)
+
+    def read_state_at(
+        self, agent_id: str, key: str, at: At, *, namespace: str | None = None
+    ) -> StateResult:
+        """Read a key at a point in history. An alias of `get_state(at=...)`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            at: A commit_ts, timezone-aware datetime or label.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The record. If the key had no value then, `exists` is False.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+        """
+        return self.get_state(agent_id, key, namespace, at=at)
+
+    def get_many(
+        self,
+        agent_id: str,
+        keys: Iterable[str],
+        *,
+        namespace: str | None = None,
+        at: At | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> dict[str, StateResult]:
+        """Read several keys of an agent from one snapshot.
+
+        Args:
+            agent_id: The agent.
+            keys: At most 1,024 keys.
+            namespace: Overrides the client's namespace.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            A record for each key, including missing ones, in the given order.
+
+        Raises:
+            TooLargeError: There are too many keys.
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        fields: dict[str, Any] = {"agent_id": agent_id, "keys": keys, "at": at}
+        fields |= {"preview_bytes": preview_bytes, "verified": verified}
+        request = self._request(state.GetManyRequest, namespace, stale=stale, **fields)
+        results = self._session.run(reads.get_many, request) if request.keys else []
+        return dict(zip(request.keys, results, strict=True))
+
+    def list_keys(
+        self,
+        agent_id: str,
+        *,
+        namespace: str | None = None,
+        prefix: str = "",
+        at: At | None = None,
+        stale: bool = False,
+        limit: int | None = None,
+        reverse: bool = False,
+        after: str = "",
+        verified: bool | Head = False,
+    ) -> list[str]:
+        """List the keys of an agent that have a value, from one snapshot.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the client's namespace.
+            prefix: Only keys with this prefix.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            The keys in bytewise order.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        page = requests.page(prefix, limit, after, reverse)
+        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at}
+        fields |= {"page": page, "verified": verified}
+        request = self._request(state.ListKeysRequest, namespace, stale=stale, **fields)
+        return self._session.run(reads.items, request, "keys")
+
+    def scan_prefix(
+        self,
+        agent_id: str,
+        prefix: str,
+        namespace: str | None = None,
+        *,
+        at: At | None = None,
+        stale: bool = False,
+        limit: int | None = None,
+        reverse: bool = False,
+        after: str = "",
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> list[StateResult]:
+        """Read all keys with a prefix and their values, from one snapshot.
+
+        To paginate over one snapshot, pass the `key` of the last record as `after`, and its
+        `served_at` as `at`.
+
+        Args:
+            agent_id: The agent.
+            prefix: The key prefix; "" means all keys.
+            namespace: Overrides the client's namespace.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            The records in bytewise order of their keys.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+
+        Example:
+            ```python
+            for step in range(3):
+                client.put("scout", f"step/{step}", step)
+            page = client.scan_prefix("scout", "step/", limit=2)
+            last = page[-1]
+            rest = client.scan_prefix("scout", "step/", after=last.key, at=last.served_at)
+            assert [record.value for record in page + rest] == [0, 1, 2]
+            ```
+        """
+        page = requests.page(prefix, limit, after, reverse)
+        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        fields |= {"preview_bytes": preview_bytes, "verified": verified}
+        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
+        return (self._session.run(reads.scan, request))[0]
+
+    def read(
+        self,
+        *queries: Get | Scan,
+        at: int | datetime | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> list[Any]:
+        """Run several reads, across agents, in one request and from one snapshot.
+
+        Args:
+            *queries: At most 1,024 `Get` and `Scan` queries.
+            at: Read at this commit_ts or timezone-aware datetime. Defaults to now. A query's own
+                `at` takes precedence.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        messages = [requests.query(self._namespace(query.namespace), query) for query in queries]
+        options = {"at": at, "preview_bytes": preview_bytes, "verified": verified}
+        request = requests.build(state.ReadManyRequest, queries=messages, stale=stale, **options)
+        return (self._session.run(reads.read_many, request))[0] if queries else []
+
+    def snapshot(
+        self,
+        agent_id: str,
+        at: At | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Snapshot:
+        """Read the entire state of an agent.
+
+        Args:
+            agent_id: The agent.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            All keys that have a value, and the commit_ts at which they were read.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        request = self._request(
+            state.ScanRequest, namespace, stale=stale, agent_id=agent_id, at=at, verified=verified
+        )
+        results, commit_ts = self._session.run(reads.scan, request)
+        records = {result.key: result for result in results}
+        return Snapshot(request.namespace, agent_id, commit_ts, records)
+
+    def list_agents(
+        self,
+        *,
+        namespace: str | None = None,
+        prefix: str = "",
+        stale: bool = False,
+        limit: int | None = None,
+        reverse: bool = False,
+        after: str = "",
+        live: bool = False,
+        removed: bool = False,
+    ) -> list[str]:
+        """List the agents that have been written to in a namespace.
+
+        Args:
+            namespace: Overrides the client's namespace.
+            prefix: Only agent ids with this prefix.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this agent id: the last one of the previous page.
+            live: Only agents that currently have at least one value.
+            removed: List the removed agents whose ids have not been reused instead. Their history
+                can still be read and erased.
+
+        Returns:
+            The agent ids in bytewise order.
+
+        Raises:
+            InvalidRequestError: Both `live` and `removed` are set.
+        """
+        if live and removed:
+            raise InvalidRequestError("live and removed are mutually exclusive")
+        page = requests.page(prefix, limit, after, reverse)
+        fields = {"prefix": prefix, "page": page, "live": live, "removed": removed}
+        request = self._request(state.ListAgentsRequest, namespace, stale=stale, **fields)
+        return self._session.run(reads.items, request, "agents")
+
+    def list_namespaces(self, *, stale: bool = False) -> list[str]:
+        """List the namespaces that have been written to.
+
+        Args:
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The names in bytewise order.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = requests.build(state.ListNamespacesRequest, stale=stale)
+        return self._session.run(reads.items, request, "namespaces")
+
+    def as_of(
+        self,
+        at: At | None,
+        agent_id: str | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> AsOf:
+        """Return a read-only view that is pinned to a point in history.
+
+        Args:
+            at: A commit_ts, timezone-aware datetime or label; None means now.
+            agent_id: The agent that owns the label, if `at` is one.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to serve this call and the view's reads. Needs no quorum.
+
+        Returns:
+            The view.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+
+        Example:
+            ```python
+            client.put("scout", "mood", "calm")
+            view = client.as_of(None)
+            client.put("scout", "mood", "curious")
+            assert view.get("scout", "mood") == "calm"
+            ```
+        """
+        namespace = self._namespace(namespace)
+        request = requests.resolve(namespace, agent_id, at, stale=stale)
+        head = self._session.run(history.resolve, request)
+        return AsOf(self, head, namespace, stale=stale)
+
+    # -- Writes and transactions ------------------------------------------------------------------
+
+    def put(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        *,
+        namespace: str | None = None,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Write one key and commit.
+
+        Args:
+            agent_id: The agent that owns the key. Its first write creates it.
+            key: At most 1,024 bytes of UTF-8.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            namespace: Overrides the client's namespace.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts. Pass it as `at=` to read this state later.
+
+        Raises:
+            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            commit_ts = client.put("scout", "goal", {"find": "water"}, reason="user request")
+            client.put("scout", "seen/fox", True, ttl=3600, caused_by=commit_ts)
+            ```
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.write(agent_id, key, value, ttl=ttl)
+        return tx.commit_ts
+
+    def delete(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Delete one key and commit. Its earlier versions stay in history; see `erase`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts.
+
+        Raises:
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.delete(agent_id, key)
+        return tx.commit_ts
+
+    def append(
+        self,
+        agent_id: str,
+        prefix: str,
+        value: Any,
+        *,
+        namespace: str | None = None,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> str:
+        """Write a value to a new key that sorts after all earlier appends to the prefix.
+
+        Args:
+            agent_id: The agent.
+            prefix: The start of the new key; not empty. The commit adds a sequence number to it.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            namespace: Overrides the client's namespace.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The new key.
+
+        Raises:
+            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            first = client.append("scout", "log/", "left the camp")
+            second = client.append("scout", "log/", "found water")
+            assert client.list_keys("scout", prefix="log/") == [first, second]
+            ```
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.append(agent_id, prefix, value, ttl=ttl)
+        return str(tx.results[0])
+
+    def increment(
+        self,
+        agent_id: str,
+        key: str,
+        amount: int = 1,
+        *,
+        namespace: str | None = None,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Atomically add to a 64-bit counter. A missing key starts at 0.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            amount: A signed 64-bit integer.
+            namespace: Overrides the client's namespace.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The new value.
+
+        Raises:
+            NotAnIntegerError: The current or the new value is not a signed 64-bit integer. Nothing
+                was written.
+            NotFoundError: It committed, but the key was erased before a retry could get the result.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            assert client.increment("scout", "steps") == 1
+            assert client.increment("scout", "steps", 10) == 11
+            ```
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.increment(agent_id, key, amount, ttl=ttl)
+        if tx.results[0] is None:
+            raise NotFoundError(
+                f"the increment of key {key!r} committed at commit_ts {tx.commit_ts}, but its "
+                "result was erased before the response arrived; do not repeat it"
+            )
+        return int(tx.results[0])
+
+    def create(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        *,
+        namespace: str | None = None,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> bool:
+        """Write a key only if it has no value.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            namespace: Overrides the client's namespace.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            True if the value was written, False if the key already had one.
+
+        Raises:
+            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            assert client.create("scout", "name", "Ada")
+            assert not client.create("scout", "name", "Bob")
+            ```
+        """
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            tx.create(agent_id, key, value, ttl=ttl)
+        return bool(tx.results[0])
 
     def begin_transaction(
         self,
@@ -109,11 +864,37 @@ class Statehouse(Reads, Effects):
         extra: Mapping[str, str] | None = None,
         verified: bool = False,
     ) -> Transaction:
-        """A new transaction; sends nothing. After timeout_ms it can no longer be committed.
+        """Start a transaction. Nothing is sent until it reads or commits.
 
-        verified: what it reads is proven, as `get_state` tells. The other arguments are stored with
-        the event: who, why, in which run, by which tool call, caused by which earlier commit_ts,
-        and free-form strings.
+        Use it as a context manager to commit at the end of the block, or to abort on an exception.
+        To retry on conflicts, use `transact`.
+
+        Args:
+            timeout_ms: The v1 form of `timeout`, in milliseconds.
+            namespace: Overrides the client's namespace.
+            timeout: The transaction expires after this long, in seconds or as a timedelta. By
+                default it does not expire.
+            actor: Who makes the change. Free text that is not authenticated.
+            reason: Why the change is made.
+            run_id: The run that the change belongs to.
+            tool_call_id: The tool call that makes the change.
+            caused_by: The commit_ts of one, or up to 64, earlier commits that led to this one.
+            extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
+            verified: Check everything that the transaction reads against the hash chain.
+
+        Returns:
+            The open transaction.
+
+        Raises:
+            InvalidRequestError: An argument is invalid, or both timeouts are given.
+
+        Example:
+            ```python
+            with client.begin_transaction(actor="planner", reason="new plan") as tx:
+                tx.put("scout", "goal", "water")
+                tx.delete("scout", "route")
+            assert client.get("scout", "goal", at=tx.commit_ts) == "water"
+            ```
         """
         if timeout is not None:
             if timeout_ms is not None:
@@ -133,11 +914,37 @@ class Statehouse(Reads, Effects):
         namespace: str | None = None,
         **metadata: Unpack[TransactionFields],
     ) -> Result:
-        """Runs ``fn(tx)`` and commits; after a conflict, runs it again in a new transaction.
+        """Run a function in a transaction and commit, retrying on conflicts.
 
-        Read with ``tx.get`` what the writes depend on: all reads of one run see the state at
-        one commit_ts. fn may run several times, so it must have no other effect. When `attempts`
-        or `timeout` (seconds) are used up, raises the last ConflictError; any other error at once.
+        This is optimistic concurrency control: the commit fails if anything that was read through
+        the transaction has changed, and `fn` runs again in a new transaction. It must therefore
+        have no side effects.
+
+        Args:
+            fn: A function that takes the transaction.
+            attempts: The maximum number of times to run `fn`.
+            timeout: Stop retrying after this long, in seconds or as a timedelta. Defaults to the
+                client's timeout.
+            namespace: Overrides the client's namespace.
+            **metadata: Passed to `begin_transaction`.
+
+        Returns:
+            What `fn` returned in the attempt that committed.
+
+        Raises:
+            ConflictError: The attempts or the time ran out. A CursorMovedError is never retried.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            def spend(tx):
+                budget = tx.get("scout", "budget", default=10)
+                tx.put("scout", "budget", budget - 1)
+                return budget - 1
+
+            assert client.transact(spend) == 9
+            ```
         """
         timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
@@ -147,98 +954,14 @@ class Statehouse(Reads, Effects):
                     result = self._session.result_of(fn(tx))
                 return result
             except CursorMovedError:
-                raise  # running fn again cannot move the subscription on
+                raise  # Retrying cannot help: the subscription's position is out of date.
             except ConflictError:
                 pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
                 if pause_s is None:
                     raise
             time.sleep(pause_s)
 
-    def put(
-        self,
-        agent_id: str,
-        key: str,
-        value: Any,
-        *,
-        namespace: str | None = None,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Writes one key in a transaction of its own; returns the commit_ts.
-
-        ttl: seconds after which the value is deleted. metadata: ``actor=``, ``reason=`` and what
-        else `begin_transaction` stores with the event.
-        """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.write(agent_id, key, value, ttl=ttl)
-        return tx.commit_ts
-
-    def delete(
-        self,
-        agent_id: str,
-        key: str,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Deletes one key in a transaction of its own; returns the commit_ts. Its past stays."""
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.delete(agent_id, key)
-        return tx.commit_ts
-
-    def append(
-        self,
-        agent_id: str,
-        prefix: str,
-        value: Any,
-        *,
-        namespace: str | None = None,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> str:
-        """Writes a value to a new key behind all others appended to the prefix; returns the key."""
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.append(agent_id, prefix, value, ttl=ttl)
-        return str(tx.results[0])
-
-    def increment(
-        self,
-        agent_id: str,
-        key: str,
-        amount: int = 1,
-        *,
-        namespace: str | None = None,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Adds a whole number to that of a key, 0 if it is absent; returns the sum.
-
-        Raises:
-            NotFoundError: It committed, but the key was erased before a retry could get the sum.
-        """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.increment(agent_id, key, amount, ttl=ttl)
-        if tx.results[0] is None:
-            raise NotFoundError(
-                f"the add to key {key!r} committed at commit_ts {tx.commit_ts}, but its sum was "
-                "erased before the response arrived; do not repeat it"
-            )
-        return int(tx.results[0])
-
-    def create(
-        self,
-        agent_id: str,
-        key: str,
-        value: Any,
-        *,
-        namespace: str | None = None,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> bool:
-        """Writes one key unless it holds a value; returns whether it wrote."""
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.create(agent_id, key, value, ttl=ttl)
-        return bool(tx.results[0])
+    # -- Undo -------------------------------------------------------------------------------------
 
     def revert(
         self,
@@ -248,12 +971,37 @@ class Statehouse(Reads, Effects):
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
-        """Takes back what one commit did to the agent's keys, in a new commit; returns that one's.
+        """Undo one commit's changes to an agent's keys, in a new commit.
 
-        Raises ConflictError, which names the keys, where one was written to since. The ttl of a
-        value begins anew. Raises ManagedKeyError if it would corrupt an integration's data.
+        A restored value that had a TTL gets the full TTL again.
+
+        Args:
+            agent_id: The agent.
+            commit_ts: The commit to undo.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the reverting commit.
+
+        Raises:
+            ConflictError: One of the keys has changed since that commit; the error lists them.
+            InvalidRequestError: The commit wrote no key of this agent, or an old value was erased.
+            ManagedKeyError: It would corrupt an integration's data.
+            HistoryRewrittenError: Verification failed.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            client.put("scout", "limit", 100)
+            mistake = client.put("scout", "limit", 1000)
+            client.revert("scout", mistake)
+            assert client.get("scout", "limit") == 100
+            ```
         """
-        return undo.revert(self, agent_id, commit_ts, namespace, metadata)
+        return self._revert(agent_id, commit_ts, namespace, metadata)
 
     def rollback(
         self,
@@ -264,15 +1012,911 @@ class Statehouse(Reads, Effects):
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int | None:
-        """Makes the agent's keys what they were `at` a point, in a new commit; returns that one's.
+        """Reset an agent's keys to their values at an earlier point, in a new commit.
 
-        None: nothing differed. prefix: only keys with this prefix. The ttl of a value begins anew.
-        Raises ConflictError if such keys are written to meanwhile, TooLargeError if they do not fit
-        into one transaction, ManagedKeyError if it would corrupt an integration's data.
+        History is not rewritten. A restored value that had a TTL gets the full TTL again.
+
+        Args:
+            agent_id: The agent.
+            at: The commit_ts, timezone-aware datetime or label to return to.
+            prefix: Only keys with this prefix.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the new commit, or None if nothing differed.
+
+        Raises:
+            ConflictError: A key with the prefix was written concurrently.
+            InvalidRequestError: `at` is invalid, an old value was erased or trimmed, or the changes
+                do not fit in one transaction.
+            ManagedKeyError: It would corrupt an integration's data.
+            HistoryRewrittenError: Verification failed.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+
+        Example:
+            ```python
+            good = client.put("scout", "goal", "water")
+            client.put("scout", "detour", "cave")
+            client.rollback("scout", good)
+            assert client.list_keys("scout") == ["goal"]
+            ```
         """
-        return undo.rollback(self, agent_id, at, prefix, namespace, metadata)
+        return self._rollback(agent_id, at, prefix, namespace, metadata)
 
-    # -- leases ---------------------------------------------------------------------------------
+    def _revert(
+        self,
+        agent_id: str,
+        commit_ts: int,
+        namespace: str | None,
+        metadata: Mapping[str, Any],
+        claim: HeldLease | None = None,
+    ) -> int:
+        versions: dict[str, int] = {}
+        causes = {commit_ts}
+        for event in self.replay(
+            agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
+        ):
+            versions = {op.key: op.version for op in event.operations if op.mark is None}
+            causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
+        if not versions:
+            raise InvalidRequestError(
+                f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
+            )
+        check_unmanaged("revert", agent_id, versions)
+        reason = metadata.get("reason") or f"revert of commit {commit_ts}"
+        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            if claim is not None:
+                tx.require(claim)
+            # Erasing a deleted key creates no new version, but it conflicts with any range read.
+            tx.list_keys(agent_id, prefix=min(versions), limit=1)
+            before = self.get_many(
+                agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
+            )
+            for key, version in versions.items():
+                tx.require(agent_id, key, version=version)
+            advice = "write the correct values directly"
+            self._write_back(tx, agent_id, before, commit_ts - 1, advice)
+        return tx.commit_ts
+
+    def _rollback(
+        self,
+        agent_id: str,
+        at: At,
+        prefix: str,
+        namespace: str | None,
+        metadata: Mapping[str, Any],
+        claim: HeldLease | None = None,
+    ) -> int | None:
+        diff = self.diff(agent_id, at, prefix=prefix, namespace=namespace)
+        if not diff:
+            return None
+        keys = [change.key for change in diff.keys]
+        check_unmanaged("partial restore" if prefix else "restore", agent_id, keys)
+        causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
+        reason = metadata.get("reason") or f"rollback to commit {diff.a}"
+        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+            if claim is not None:
+                tx.require(claim)
+            # This also guards against concurrent writes to keys that did not differ or exist.
+            tx._require_unwritten(agent_id, prefix, diff.b)
+            before = self.get_many(agent_id, keys, namespace=namespace, at=diff.a, verified=True)
+            advice = "exclude the key with prefix=, or delete it first"
+            self._write_back(tx, agent_id, before, diff.a, advice)
+        return tx.commit_ts
+
+    def _write_back(
+        self,
+        tx: Transaction,
+        agent_id: str,
+        before: dict[str, StateResult],
+        at: int,
+        advice: str,
+    ) -> None:
+        """Buffer writes that restore the records read at `at`, with their original TTLs.
+
+        Callers read the records with `verified=True`, so that data that was tampered with on disk
+        never becomes a valid commit. `advice` ends the error message for an erased value.
+        """
+        if erased := [key for key, record in before.items() if record.erased]:
+            raise InvalidRequestError(
+                f"the value of key {erased[0]!r} at commit {at} was erased and cannot be "
+                f"restored; {advice}"
+            )
+        live = [key for key, record in before.items() if record.exists]
+        ttls: dict[str, timedelta] = {}
+        if live:
+            fields = {"agent_id": agent_id, "keys": live, "at": at, "preview_bytes": 0}
+            request = self._request(state.GetManyRequest, tx.namespace, with_ttl=True, **fields)
+            ttls = self._session.run(reads.get_ttls, request)
+        for key, record in before.items():
+            if record.exists:
+                tx.write(agent_id, key, record.value, ttl=ttls.get(key))
+            else:
+                tx.delete(agent_id, key)
+
+    # -- History ----------------------------------------------------------------------------------
+
+    def replay(
+        self,
+        agent_id: str = "",
+        start_ts: At | None = None,
+        end_ts: At | None = None,
+        namespace: str | None = None,
+        *,
+        limit: int | None = None,
+        last: int | None = None,
+        follow: bool = False,
+        stale: bool = False,
+        prefix: str = "",
+        run_id: str = "",
+        caused_by: int | None = None,
+        with_proof: bool = False,
+        with_reads: bool = False,
+        with_before: bool = False,
+        preview_bytes: int | None = None,
+        everything: bool = False,
+    ) -> Iterator[ReplayEvent]:
+        """Iterate over committed events in commit order.
+
+        After a lost connection it resumes without gaps or duplicates.
+
+        Args:
+            agent_id: The agent; "" means the whole namespace.
+            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
+            end_ts: The last point to include.
+            namespace: Overrides the client's namespace.
+            limit: Yield at most this many events.
+            last: Start with the last this many events. Excludes `limit`.
+            follow: Keep yielding new events indefinitely. Excludes `end_ts`, `limit`, `run_id` and
+                `caused_by`.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            prefix: Only operations on keys with this prefix.
+            run_id: Only events of this run.
+            caused_by: Only events that name this commit_ts as a cause. Excludes `run_id`.
+            with_proof: Include the input of each event's hash, for `check_events`.
+            with_reads: Include what each transaction read.
+            with_before: Include the previous record of each key.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            everything: Replay the whole cluster, including changes to users and roles. For admins
+                only. Excludes `agent_id`, `namespace` and `run_id`.
+
+        Yields:
+            One event per transaction, with the operations that match.
+
+        Raises:
+            InvalidRequestError: The arguments exclude each other.
+            TrimmedError: Retention has removed events from `start_ts` on. Without `start_ts`, the
+                replay starts with what is left.
+
+        Example:
+            ```python
+            client.put("scout", "goal", "water", reason="thirsty")
+            for event in client.replay("scout"):
+                assert event.metadata.reason == "thirsty"
+                assert [operation.key for operation in event.operations] == ["goal"]
+            ```
+        """
+        request = requests.replay(
+            self._namespace(namespace),
+            agent_id,
+            start_ts,
+            end_ts,
+            limit=limit,
+            last=last,
+            follow=follow,
+            stale=stale,
+            prefix=prefix,
+            run_id=run_id,
+            caused_by=caused_by,
+            with_proof=with_proof,
+            with_reads=with_reads,
+            with_before=with_before,
+            preview_bytes=preview_bytes,
+        )
+        if everything:
+            requests.widen(request, agent_id, namespace)
+        return self._session.iterate(replay.events, request)
+
+    replay_events = replay
+    """The v1 client's name for `replay`."""
+
+    def replay_pretty(
+        self,
+        agent_id: str = "",
+        start_ts: At | None = None,
+        end_ts: At | None = None,
+        namespace: str | None = None,
+        verbose: bool = False,
+        *,
+        limit: int | None = None,
+        last: int | None = None,
+        follow: bool = False,
+    ) -> Iterator[str]:
+        """Iterate over committed events as human-readable text.
+
+        Args:
+            agent_id: The agent; "" means the whole namespace.
+            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
+            end_ts: The last point to include.
+            namespace: Overrides the client's namespace.
+            verbose: Show complete values and transaction ids.
+            limit: Yield at most this many events.
+            last: Start with the last this many events. Excludes `limit`.
+            follow: Keep yielding new events indefinitely. Excludes `end_ts` and `limit`.
+
+        Yields:
+            One string per operation.
+
+        Raises:
+            InvalidRequestError: The arguments exclude each other.
+            TrimmedError: Retention has removed events from `start_ts` on.
+        """
+        format_event = format_event_verbose if verbose else format_event_pretty
+        for event in self.replay(
+            agent_id, start_ts, end_ts, namespace, limit=limit, last=last, follow=follow
+        ):
+            for line in format_event(event):
+                yield line
+
+    def history(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        start_ts: At | None = None,
+        end_ts: At | None = None,
+        after_version: int | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> Iterator[KeyVersion]:
+        """Iterate over the versions of a key, including tombstones.
+
+        Versions that are committed during the iteration are not included. After a lost connection
+        it resumes without gaps or duplicates.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
+            end_ts: The last point to include.
+            after_version: Start after this version: the last one of the previous page.
+            reverse: Yield the newest version first.
+            limit: Yield at most this many versions.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Yields:
+            Each version with the commit that created it, oldest first by default.
+
+        Raises:
+            LabelNotFoundError: A bound is a label that the agent does not have.
+            HistoryRewrittenError: Verification failed.
+
+        Example:
+            ```python
+            client.put("scout", "mood", "calm")
+            client.put("scout", "mood", "curious")
+            values = [version.value for version in client.history("scout", "mood")]
+            assert values == ["calm", "curious"]
+            ```
+        """
+        request = self._request(
+            history_pb2.VersionsRequest,
+            namespace,
+            agent_id=agent_id,
+            key=key,
+            after_version=after_version,
+            newest_first=reverse,
+            limit=limit,
+            stale=stale,
+            preview_bytes=preview_bytes,
+            verified=verified,
+            **requests.span(start_ts, end_ts, limit),
+        )
+        return self._session.iterate(history.versions, request)
+
+    def blame(
+        self,
+        agent_id: str,
+        at: At | None = None,
+        *,
+        prefix: str = "",
+        fields: bool = True,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> list[KeyBlame]:
+        """Find the commit that last set each key of an agent.
+
+        Args:
+            agent_id: The agent.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            prefix: Only keys with this prefix.
+            fields: Also report the commit that set each top-level field of a JSON object.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            One entry for each key that has a value.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+        """
+        request = self._request(
+            history_pb2.BlameRequest,
+            namespace,
+            agent_id=agent_id,
+            at=at,
+            prefix=prefix,
+            fields=fields,
+            stale=stale,
+        )
+        return self._session.run(reads.items, request, "keys")
+
+    def explain(
+        self,
+        agent_id: str,
+        key: str,
+        at: At | None = None,
+        *,
+        version: int | None = None,
+        limit: int = 1000,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> Explanation:
+        """Trace the provenance of a key's value.
+
+        Starts at the commit that set the value, and recursively follows what each transaction read
+        and the commits that it named in `caused_by`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            version: Explain this version of the key. Excludes `at`.
+            limit: Include at most this many commits, nearest first.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The graph of commits. Its `root` is None if the key was never written.
+
+        Raises:
+            InvalidRequestError: `version` or `limit` is 0.
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+        """
+        if version == 0:
+            raise InvalidRequestError("version must be at least 1, got 0")
+        if limit == 0:
+            raise InvalidRequestError("limit must be at least 1, got 0")
+        fields = {"agent_id": agent_id, "key": key, "at": at, "version": version, "limit": limit}
+        request = self._request(history_pb2.ExplainRequest, namespace, stale=stale, **fields)
+        return self._session.run(history.explain, request)
+
+    def diff(
+        self,
+        agent_id: str,
+        a: At | None = None,
+        b: At | None = None,
+        *,
+        other: str | None = None,
+        prefix: str = "",
+        namespace: str | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+    ) -> Diff:
+        """Compare an agent's state at two points, or the states of two agents.
+
+        Args:
+            agent_id: The agent.
+            a: The point of the first state: a commit_ts, timezone-aware datetime or label. None
+                means now.
+            b: The point of the second state. None means now.
+            other: Take the second state from this agent.
+            prefix: Only keys with this prefix.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`,
+                without comparing its fields.
+
+        Returns:
+            The keys that were added, removed or changed from `a` to `b`.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+
+        Example:
+            ```python
+            before = client.put("scout", "mood", "calm")
+            client.put("scout", "mood", "curious")
+            diff = client.diff("scout", before)
+            assert [change.key for change in diff.changed] == ["mood"]
+            ```
+        """
+        other = None if other is None else requests.checked_name(other, "other")
+        fields = {"agent_id": agent_id, "a": a, "b": b, "other_agent_id": other, "prefix": prefix}
+        fields["preview_bytes"] = preview_bytes
+        request = self._request(history_pb2.DiffRequest, namespace, stale=stale, **fields)
+        return self._session.run(history.diff, request)
+
+    def label(
+        self,
+        agent_id: str,
+        name: str,
+        at: At | None = None,
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Name a point in an agent's history, or move an existing label.
+
+        Args:
+            agent_id: The agent.
+            name: The label. It must not parse as a number or a time, or start with "merged/" or
+                "merged-keys/".
+            at: The commit_ts, timezone-aware datetime or label to point to. Defaults to now.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts that the label points to.
+
+        Raises:
+            AgentNotFoundError: The agent has never been written to.
+            InvalidRequestError: The name is not allowed, or `at` is not a valid point.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(labels.set_label, tx, agent_id, name, at)
+
+    def list_labels(
+        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
+    ) -> list[Label]:
+        """List the labels of an agent. A fork inherits those of its parent.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The labels in bytewise order of their names.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = self._request(
+            history_pb2.ListLabelsRequest, namespace, agent_id=agent_id, stale=stale
+        )
+        return self._session.run(reads.items, request, "labels")
+
+    def delete_label(
+        self,
+        agent_id: str,
+        name: str,
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Delete a label.
+
+        Args:
+            agent_id: The agent.
+            name: The label.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the deletion.
+
+        Raises:
+            LabelNotFoundError: The agent has no such label.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(labels.delete_label, tx, agent_id, name)
+
+    # -- Activity ---------------------------------------------------------------------------------
+
+    def recent_agents(
+        self,
+        prefix: str = "",
+        *,
+        delimiter: str = "",
+        before: int | None = None,
+        limit: int = 50,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> RecentAgents:
+        """List agents by their last commit, most recent first.
+
+        Args:
+            prefix: Only agent ids with this prefix.
+            delimiter: Group agents whose id contains this text, such as "/", after the prefix into
+                one entry, as a directory listing does.
+            before: Only agents whose last commit is before this commit_ts: `next` of the previous
+                page.
+            limit: The approximate page size.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            One page of agents.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}
+        request = self._request(history_pb2.RecentAgentsRequest, namespace, stale=stale, **fields)
+        return self._session.run(history.recent, request, RecentAgents, "agents")
+
+    def recent_runs(
+        self,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        before: int | None = None,
+        limit: int = 50,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> RecentRuns:
+        """List runs by their last commit, most recent first.
+
+        Args:
+            agent_id: Only runs that wrote to this agent; "" means the whole namespace.
+            prefix: Only run ids with this prefix.
+            before: Only runs whose last commit is before this commit_ts: `next` of the previous
+                page.
+            limit: The approximate page size.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            One page of runs.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        fields = {"prefix": prefix, "before": before, "limit": limit}
+        request = self._request(history_pb2.RecentRunsRequest, namespace, stale=stale, **fields)
+        request.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
+        return self._session.run(history.recent, request, RecentRuns, "runs")
+
+    def activity(
+        self,
+        agent_id: str,
+        start_ts: At | None = None,
+        end_ts: At | None = None,
+        *,
+        columns: int = 60,
+        namespace: str | None = None,
+        stale: bool = False,
+    ) -> Activity:
+        """Count an agent's events in time buckets of equal length.
+
+        Args:
+            agent_id: The agent.
+            start_ts: The first point to include. Defaults to the agent's first event.
+            end_ts: The last point to include. Defaults to the agent's last event.
+            columns: The number of buckets, at most 1,000.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The histogram.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        fields = {"agent_id": agent_id, "columns": columns, **requests.span(start_ts, end_ts, None)}
+        request = self._request(history_pb2.ActivityRequest, namespace, stale=stale, **fields)
+        return self._session.run(reads.model, request, Activity)
+
+    # -- Forks ------------------------------------------------------------------------------------
+
+    def fork(
+        self,
+        agent_id: str,
+        new_agent_id: str,
+        at: At | None = None,
+        *,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> ForkPoint:
+        """Create an agent that starts with another agent's state and history.
+
+        No data is copied, and the parent does not change.
+
+        Args:
+            agent_id: The parent.
+            new_agent_id: The id of the fork.
+            at: Fork from this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The point that was forked from, and the commit that created the fork.
+
+        Raises:
+            AgentExistsError: `new_agent_id` is in use.
+            AgentNotFoundError: The parent did not exist at that point.
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            OutcomeUnknownError: The change may or may not have been committed.
+
+        Example:
+            ```python
+            client.put("scout", "route", "north")
+            client.fork("scout", "scout-trial")
+            client.put("scout-trial", "route", "east")
+            assert client.get("scout", "route") == "north"
+            ```
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
+
+    def lineage(
+        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
+    ) -> Lineage:
+        """Look up the ancestors and the forks of an agent.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The chain of forks that led to the agent, nearest first, and the forks made from it.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = self._request(
+            history_pb2.LineageRequest, namespace, agent_id=agent_id, stale=stale
+        )
+        return self._session.run(reads.model, request, Lineage)
+
+    def merge(
+        self,
+        source: str,
+        target: str,
+        *,
+        strategy: Strategy | None = None,
+        resolve: Resolver | None = None,
+        prefix: str = "",
+        source_at: At | None = None,
+        atomic: bool = True,
+        dry_run: bool = False,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> Merge:
+        """Three-way merge `source` into `target`, in one transaction by default.
+
+        A key that both agents changed to different values since their merge base is a conflict.
+
+        Args:
+            source: The agent whose changes are merged. It does not change.
+            target: The agent that receives the changes.
+            strategy: How to resolve conflicts: "source", "target", "union" (for lists), "error", or
+                a function like `resolve`. It can also be a mapping from key prefixes to these, in
+                which the longest matching prefix applies.
+            resolve: Resolves the conflicts that `strategy` does not cover. It is called as
+                `resolve(key, base, ours, theirs)`, where `ours` is the target's value, and returns
+                the merged value. `ABSENT` stands for a missing key. It may be called again if the
+                target changes concurrently.
+            prefix: Only keys with this prefix.
+            source_at: Merge the source as of this point. Defaults to now.
+            atomic: If False, use several transactions when one is not enough. Call `merge` again to
+                finish an interrupted merge.
+            dry_run: Only report what would be written, and the conflicts.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The keys that were written, the merge base and the commit_ts.
+
+        Raises:
+            MergeConflictError: There are unresolved conflicts. Nothing was written.
+            UnrelatedAgentsError: The agents have no common ancestor.
+            TooLargeError: The changes do not fit in one transaction.
+            ManagedKeyError: It would corrupt an integration's data.
+            OutcomeUnknownError: The change may or may not have been committed.
+
+        Example:
+            ```python
+            client.put("scout", "route", "north")
+            client.fork("scout", "scout-trial")
+            client.put("scout-trial", "route", "east")
+            client.put("scout", "route", "west")
+            client.merge("scout-trial", "scout", strategy="source")
+            assert client.get("scout", "route") == "east"
+            ```
+        """
+        request = merging.MergeRequest(
+            self._namespace(namespace),
+            source,
+            target,
+            Choices(strategy, resolve),
+            requests.metadata(**metadata),
+            dry_run,
+            prefix,
+            source_at,
+            atomic,
+        )
+        return self._session.run(merging.merge_agents, request)
+
+    # -- Watches and subscriptions ----------------------------------------------------------------
+
+    @overload
+    def watch(
+        self,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        namespace: str | None = None,
+        after: int | None = None,
+        progress: Literal[False] = False,
+        stale: bool = False,
+    ) -> Iterator[ReplayEvent]: ...
+
+    @overload
+    def watch(
+        self,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        namespace: str | None = None,
+        after: int | None = None,
+        progress: bool,
+        stale: bool = False,
+    ) -> Iterator[ReplayEvent | Progress]: ...
+
+    def watch(
+        self,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        namespace: str | None = None,
+        after: int | None = None,
+        progress: bool = False,
+        stale: bool = False,
+    ) -> Iterator[ReplayEvent] | Iterator[ReplayEvent | Progress]:
+        """Iterate over events as they are committed, indefinitely.
+
+        Events arrive in order, without gaps or duplicates, even across node failures. To keep the
+        position across restarts of your own process, use `subscribe`.
+
+        Args:
+            agent_id: The agent; "" means the whole namespace.
+            prefix: Only operations on keys with this prefix.
+            namespace: Overrides the client's namespace.
+            after: Start after this commit_ts; 0 means the beginning. By default it starts when
+                iteration begins.
+            progress: Also yield `Progress` items between events, with the commit_ts up to which
+                everything has been delivered.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Yields:
+            Each event, and `Progress` items if requested.
+
+        Raises:
+            UnavailableError: No node responded within the client's timeout. Resume by passing the
+                last commit_ts that you received as `after`.
+            TrimmedError: Retention has removed events that were not yet delivered.
+
+        Example:
+            ```python
+            commit_ts = client.put("scout", "mood", "calm")
+            client.put("scout", "mood", "curious")
+            for event in client.watch("scout", after=commit_ts):
+                assert event.operations[0].value == "curious"
+                break
+            ```
+        """
+        request = requests.watch(self._namespace(namespace), agent_id, prefix, after, stale=stale)
+        return self._session.iterate(replay.events, request, progress, after is None)
+
+    def subscribe(
+        self,
+        name: str,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        namespace: str | None = None,
+        start: int | None = None,
+    ) -> Subscription:
+        """Open a durable subscription, which resumes after the last acknowledged event.
+
+        Run one subscriber per name. If there are two, the slower one gets a CursorMovedError.
+
+        Args:
+            name: The name of the cursor that stores the position in the cluster.
+            agent_id: The agent; "" means the whole namespace.
+            prefix: Only operations on keys with this prefix.
+            namespace: Overrides the client's namespace.
+            start: A new cursor starts after this commit_ts; 0 means the beginning. Defaults to now.
+
+        Returns:
+            The subscription.
+
+        Raises:
+            InvalidRequestError: The cursor exists with a different agent or prefix.
+            OutcomeUnknownError: The change may or may not have been committed.
+
+        Example:
+            ```python
+            client.put("scout", "goal", "water")
+            with client.subscribe("mailer", "scout", start=0) as subscription:
+                for event in subscription:
+                    subscription.ack(event)
+                    break
+            assert subscription.position == event.commit_ts
+            ```
+        """
+        stream = Subscription(self._session, self._namespace(namespace), name, agent_id, prefix)
+        return self._session.run(stream._start, start)
+
+    def list_cursors(self, *, namespace: str | None = None, stale: bool = False) -> list[Cursor]:
+        """List the cursors of all subscriptions in a namespace.
+
+        Args:
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The cursors in bytewise order of their names.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = self._request(history_pb2.ListCursorsRequest, namespace, stale=stale)
+        return self._session.run(reads.items, request, "cursors")
+
+    def delete_cursor(
+        self, name: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
+    ) -> int:
+        """Delete the cursor of a subscription.
+
+        Args:
+            name: The name of the subscription.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the deletion.
+
+        Raises:
+            NotFoundError: There is no such cursor.
+            ConflictError: The cursor moved concurrently.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(subscription.delete_cursor, tx, name)
+
+    # -- Leases -----------------------------------------------------------------------------------
 
     def lease(
         self,
@@ -284,14 +1928,39 @@ class Statehouse(Reads, Effects):
         holder: str | None = None,
         namespace: str | None = None,
     ) -> Lease:
-        """A name of the agent that one holder has at a time; ``with`` takes it.
+        """Return a distributed lock, scoped to an agent, that expires unless it is renewed.
 
-        ttl: seconds after which it ends if its holder is silent. timeout: how long to wait for
-        another holder, by default the client's timeout; then LeaseHeldError is raised. holder: what
-        others are told, by default this host and process.
+        Use it as a context manager to acquire and release it; acquiring raises LeaseHeldError after
+        `timeout`. Call `tx.require(lease)` to fence writes: a process can be paused for longer than
+        the TTL without noticing.
+
+        Args:
+            agent_id: The agent.
+            name: The name of the lock.
+            ttl: The lease expires this long after its last renewal, in seconds or as a timedelta;
+                from 1 second to 24 hours.
+            timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
+                the client's timeout.
+            holder: The name that other clients see. Defaults to the host name and process id.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The lease, not yet acquired.
+
+        Raises:
+            InvalidRequestError: A name or a duration is invalid.
+
+        Example:
+            ```python
+            with client.lease("scout", "map", ttl=10) as lease:
+                with client.begin_transaction() as tx:
+                    tx.require(lease)
+                    tx.put("scout", "map", ["north"])
+            ```
         """
         name = checked_name(name, "name")
-        return Lease(self, agent_id, name, ttl, timeout, holder, namespace)
+        namespace = self._namespace(namespace)
+        return Lease(self._session, namespace, agent_id, name, ttl, timeout, holder)
 
     def claim(
         self,
@@ -302,16 +1971,49 @@ class Statehouse(Reads, Effects):
         holder: str | None = None,
         namespace: str | None = None,
     ) -> Claim:
-        """The agent itself, as a lease: while it lasts, only its holder writes the agent.
+        """Return a lease on a whole agent: while it is held, only its holder can write the agent.
 
-        Others get StaleOwnerError, but may write keys that begin with ``inbox/``.
+        Other writers get a StaleOwnerError, except for keys that start with `inbox/`.
+
+        Args:
+            agent_id: The agent.
+            ttl: The lease expires this long after its last renewal, in seconds or as a timedelta;
+                from 1 second to 24 hours.
+            timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
+                the client's timeout.
+            holder: The name that other clients see. Defaults to the host name and process id.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The claim, not yet acquired. Use it as a context manager, and write through it.
+
+        Raises:
+            InvalidRequestError: A name or a duration is invalid.
+
+        Example:
+            ```python
+            with client.claim("scout", holder="worker-1") as claim:
+                claim.put("mood", "calm")
+            ```
         """
-        return Claim(self, agent_id, "", ttl, timeout, holder, namespace)
+        return Claim(self, self._namespace(namespace), agent_id, ttl, timeout, holder)
 
     def list_leases(
         self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
     ) -> list[LeaseHolder]:
-        """Who holds what now: of one agent, or of all in the namespace."""
+        """List the leases and claims that are currently held.
+
+        Args:
+            agent_id: Only those of this agent. Defaults to the whole namespace.
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            One entry per lease; a claim has an empty name.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
         fields = {} if agent_id is None else {"agent_id": agent_id}
         request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
         return self._session.run(reads.items, request, "leases")
@@ -324,46 +2026,1074 @@ class Statehouse(Reads, Effects):
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
-        """Ends a lease, or without a name the claim of the agent, whoever holds it.
+        """End a lease or a claim, regardless of who holds it.
 
-        Returns the commit_ts. The holder's next transaction that requires it fails. Raises
-        LeaseLostError or StaleOwnerError if nobody holds it.
+        The holder's transactions that require it fail from then on.
+
+        Args:
+            agent_id: The agent.
+            name: The name of the lease; "" means the claim on the agent.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the revocation.
+
+        Raises:
+            LeaseLostError: The lease is not held.
+            StaleOwnerError: The agent is not claimed.
+            OutcomeUnknownError: The change may or may not have been committed.
         """
         tx = self._transaction(namespace, metadata)
         return self._session.run(leases.end, tx, agent_id, name)
 
-    # -- points ---------------------------------------------------------------------------------
+    # -- Effects ----------------------------------------------------------------------------------
 
-    def as_of(
+    def effect(
         self,
-        at: At | None,
-        agent_id: str | None = None,
+        agent_id: str,
+        run_id: str,
+        name: str,
+        action: Action,
         *,
+        key: str = "",
+        arguments: Any = None,
+        unknown: Unknown = None,
+        failures: tuple[type[Exception], ...] = (),
+        ttl: float | timedelta = 10.0,
         namespace: str | None = None,
-        stale: bool = False,
-    ) -> AsOf:
-        """A read-only view of everything as it was at `at` (None: now).
+    ) -> Any:
+        """Run an external action once per agent, run, name and key, and record its result.
 
-        agent_id: the agent that has the label `at`. stale: any node may answer this and all reads
-        of the view, so it works without a majority. Raises PointOutOfRangeError,
-        LabelNotFoundError.
+        A worker that is paused for longer than `ttl` can resume after another one has retried the
+        action. Only the external service can prevent that duplicate: send it the idempotency key.
+
+        Args:
+            agent_id: The agent that stores the record.
+            run_id: The run that the effect belongs to.
+            name: What the effect does, such as "charge".
+            action: Performs the effect. If it has a required parameter, it receives an
+                `EffectContext`.
+            key: Distinguishes effects with the same name.
+            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+                returns the result, or None if the effect did not happen.
+            failures: Exceptions that mean the effect did not happen. They are recorded and
+                re-raised.
+            ttl: How long after a worker's crash another one may continue, in seconds or as a
+                timedelta.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The result of the action, from this attempt or from the record.
+
+        Raises:
+            EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
+            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            LeaseHeldError: Another attempt was still running after the client's timeout.
+            LeaseLostError: The lease expired before the action was called.
+
+        Example:
+            ```python
+            charges = []
+
+            def charge(context):
+                charges.append(context.idempotency_key)
+                return "receipt-1"
+
+            for _ in range(2):
+                assert client.effect("shop", "order-7", "charge", charge) == "receipt-1"
+            assert len(charges) == 1
+            ```
+        """
+        store = self._effects(agent_id, namespace)
+        return store.run(Effect(run_id, name, key, arguments), action, unknown, failures, ttl)
+
+    def unknown_effects(
+        self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
+    ) -> list[Effect]:
+        """List the effects that began, have no outcome, and are not being attempted now.
+
+        This replays the agent's events, so its cost grows with the agent's history, even with
+        `run_id`. Erased effects are not listed.
+
+        Args:
+            agent_id: The agent that stores the records.
+            run_id: Only effects of this run.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The effects, to be passed to `resolve_effect`.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).place
+        states: dict[str, str] = {}
+        for event in self.replay(agent_id, namespace=namespace, prefix=prefix, preview_bytes=0):
+            keys = [operation.key for operation in event.operations if operation.mark is None]
+            effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
+            states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
+        held = {lease.name for lease in self.list_leases(agent_id, namespace=namespace)}
+        store = self._effects(agent_id, namespace)
+        candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
+        effects = [(store.find(Effect.named(key)))[0] for key in candidates]
+        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
+
+    def resolve_effect(
+        self,
+        agent_id: str,
+        effect: Effect,
+        *,
+        result: Any = None,
+        error: str = "",
+        namespace: str | None = None,
+    ) -> Effect:
+        """Record the outcome of an effect that has none.
+
+        Args:
+            agent_id: The agent that stores the record.
+            effect: From `unknown_effects`, or from an EffectUnknownError.
+            result: What later calls of `effect` return.
+            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The effect as it is now recorded.
+
+        Raises:
+            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        store = self._effects(agent_id, namespace)
+        return store.settle(effect, result, error)
+
+    # -- Retention and erasure --------------------------------------------------------------------
+
+    def set_retention(
+        self,
+        *,
+        agents: str = "",
+        keys: str = "",
+        versions: int = 0,
+        max_age: float | timedelta = 0,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Create or replace the retention rule for these agent and key prefixes.
+
+        Versions that the rule does not keep are trimmed permanently, and an event is trimmed with
+        its last version; call `preview_retention` first. Current values are always kept, as is
+        anything that a label, a fork or a cursor needs. If `versions` and `max_age` are both 0, or
+        no rule matches, everything is kept.
+
+        If several rules match, the longest agent prefix wins, and then the longest key prefix.
+
+        Args:
+            agents: The rule applies to agents whose id has this prefix; "" means all.
+            keys: The rule applies to keys with this prefix; "" means all.
+            versions: Keep this many of the latest versions of each key.
+            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
+                The last hour is always kept.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            OutcomeUnknownError: The change may or may not have been committed.
+
+        Example:
+            ```python
+            client.set_retention(keys="heartbeat", versions=1)
+            client.set_retention(agents="scratch/", max_age=timedelta(days=30))
+            ```
+        """
+        rule = _checked_rule(agents, keys, versions, max_age)
+        return self._set_rule(rule, namespace, metadata)
+
+    def delete_retention(
+        self,
+        *,
+        agents: str = "",
+        keys: str = "",
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Delete the retention rule for exactly these prefixes.
+
+        Args:
+            agents: The agent prefix of the rule.
+            keys: The key prefix of the rule.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the deletion.
+
+        Raises:
+            NotFoundError: There is no such rule.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        rules = self.list_retention_rules(namespace=namespace)
+        if all((rule.agents, rule.keys) != (agents, keys) for rule in rules):
+            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
+        return self._set_rule(RuleChange(agents, keys, deleted=True), namespace, metadata)
+
+    def list_retention_rules(
+        self, *, namespace: str | None = None, stale: bool = False
+    ) -> list[RetentionRule]:
+        """List the retention rules of a namespace.
+
+        Args:
+            namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+        Returns:
+            The rules.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = self._request(history_pb2.ListRulesRequest, namespace, stale=stale)
+        return self._session.run(retention.rules, request)
+
+    def preview_retention(
+        self,
+        *,
+        agents: str = "",
+        keys: str = "",
+        versions: int = 0,
+        max_age: float | timedelta = 0,
+        namespace: str | None = None,
+    ) -> RetentionPreview:
+        """Dry-run a retention rule.
+
+        Args:
+            agents: The rule applies to agents whose id has this prefix; "" means all.
+            keys: The rule applies to keys with this prefix; "" means all.
+            versions: Keep this many of the latest versions of each key.
+            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
+                The last hour is always kept.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            What the rule would trim, and what labels, forks and cursors would pin.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        rule = state.RuleMark(**_checked_rule(agents, keys, versions, max_age).to_dict())
+        request = self._request(history_pb2.PreviewRuleRequest, namespace, rule=rule)
+        return self._session.run(retention.preview_rule, request)
+
+    def _set_rule(
+        self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
+    ) -> int:
+        tx = self._transaction(namespace, metadata)
+        tx._mark("", rule)
+        return self._session.run(committed, tx, "the retention rule", "it is safe to retry")
+
+    def remove_agent(
+        self, agent_id: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
+    ) -> int:
+        """Remove an agent with all its keys, labels and leases.
+
+        Its history stays readable at earlier points; see `erase`. The id can be reused, and
+        preconditions from before the removal never match the new agent.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the removal.
+
+        Raises:
+            AgentNotFoundError: There is no such agent.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        tx = self._transaction(namespace, metadata)
+        return self._session.run(retention.remove_agent, tx, agent_id)
+
+    def erase(
+        self,
+        agent_id: str,
+        *,
+        key: str = "",
+        prefix: str = "",
+        everything: bool = False,
+        before: int = 0,
+        forks: bool = False,
+        remove: bool = False,
+        dry_run: bool = False,
+        timeout: float | timedelta = 600.0,
+        on_progress: Callable[[ErasureStatus], None] | None = None,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> ErasureStatus:
+        """Erase values permanently: from all history, every generation of the id, and all disks.
+
+        Forks lose what they inherited from the agent. What the agent itself inherited can no longer
+        be read through it, but stays in its ancestor. Key names and metadata are not erased. Check
+        `remaining` in the result for agents that may hold copies.
+
+        Pass exactly one of `key`, `prefix` and `everything`.
+
+        Args:
+            agent_id: The agent; it may have been removed.
+            key: Erase the values of this key.
+            prefix: Erase the values of all keys with this prefix.
+            everything: Erase the values of all keys.
+            before: Only values that were written before this commit_ts; 0 means all.
+            forks: First erase the same keys in all descendants, in one commit each. A fork is
+                skipped if the caller may not erase it, or an unrelated agent also had its id.
+            remove: With `everything`, also remove the agent in the same commit, if it still exists.
+                With `forks`, remove those too.
+            dry_run: Only report what would be erased and what would remain.
+            timeout: How long to wait for all members to clear their disks, in seconds or as a
+                timedelta. Members that have not done so by then are listed in `waiting`.
+            on_progress: Called once the erasure has committed, then whenever the pending members
+                change. Without it, a wait of more than 5 seconds is logged as a warning.
+            namespace: Overrides the client's namespace.
+            **metadata: Stored with the commit and never erased. Include a `reason`.
+
+        Returns:
+            What was erased, what remains, and which members have confirmed.
+
+        Raises:
+            AgentNotFoundError: The agent never existed.
+            ManagedKeyError: An integration could not detect that this part of its data is gone.
+            NotFoundError: No generation of the agent ever wrote or inherited such a key.
+            OutcomeUnknownError: The erasure may have committed. It is safe to repeat.
+
+        Example:
+            ```python
+            commit_ts = client.put("customer-7", "phone", "555-0100")
+            client.erase("customer-7", key="phone", reason="GDPR request", timeout=0)
+            assert client.get("customer-7", "phone", at=commit_ts) is None
+            ```
+        """
+        if sum(map(bool, (key, prefix, everything))) != 1:
+            raise InvalidRequestError("pass exactly one of key, prefix and everything=True")
+        if remove and (before or not everything):
+            raise InvalidRequestError(
+                "remove=True needs everything=True and no before=; nothing was erased"
+            )
+        target = ErasureChange(
+            checked_name(key, "key", empty=True),
+            checked_name(prefix, "prefix", empty=True),
+            checked_number(before, "before"),
+        )
+        check_erasable(checked_name(agent_id, "agent_id"), target.key or target.prefix)
+        if before and not key and PENDING_WRITES.startswith(prefix):
+            self._check_pending_writes(agent_id, before, namespace)
+        request = erasure.ErasureRequest(
+            self._namespace(namespace),
+            agent_id,
+            target,
+            metadata.get("reason", ""),
+            requests.metadata(**metadata),
+            forks,
+            remove,
+        )
+        if dry_run:
+            return self._session.run(erasure.dry_run, request)
+        return self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
+
+    def _check_pending_writes(self, agent_id: str, before: int, namespace: str | None) -> None:
+        def scan(prefix: str) -> list[StateResult]:
+            return self.scan_prefix(agent_id, prefix, namespace, preview_bytes=0)
+
+        # The permission to erase does not include reading, and must be enough to erase.
+        with suppress(PermissionDeniedError):
+            if writes := scan(PENDING_WRITES):
+                check_erasable_before(agent_id, before, writes, scan(CHECKPOINTS))
+
+    # -- Verification -----------------------------------------------------------------------------
+
+    def head(
+        self,
+        at: At | None = None,
+        *,
+        agent_id: str | None = None,
+        namespace: str | None = None,
+        address: str | None = None,
+    ) -> Head:
+        """Return the latest commit, with the hash of all history up to it.
+
+        Store it outside the cluster, and pass it to `verify_consistency` or as `verified=` later to
+        detect rewritten history.
+
+        Args:
+            at: Return the last commit at this point instead. If that was trimmed, the result is the
+                next commit whose hash is still stored.
+            agent_id: The agent that owns the label, if `at` is one.
+            namespace: Overrides the client's namespace.
+            address: Query the node at this `host:port`, which may lag behind the leader.
+
+        Returns:
+            The commit_ts and the chain hash.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
         """
         namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, at, stale=stale)
-        head = self._session.run(history.resolve, request)
-        return AsOf(self, head, namespace, stale=stale)
+        request = requests.resolve(namespace, agent_id, at, stale=address is not None)
+        return self._session.run(history.head, request, address)
 
-    # -- the end --------------------------------------------------------------------------------
+    def verify(
+        self,
+        agent_id: str = "",
+        *,
+        namespace: str | None = None,
+        address: str | None = None,
+        after: int = 0,
+    ) -> Iterator[Verification]:
+        """Have one node check its stored history against the hash chain.
 
-    def close(self) -> None:
-        """Closes all connections; calls under way in other threads fail."""
-        self._session.close()
+        Args:
+            agent_id: Check only this agent's events; "" means all events of the cluster.
+            namespace: Overrides the client's namespace.
+            address: The `host:port` of the node. Defaults to any live node.
+            after: Start after this commit_ts. Excludes `agent_id`.
 
-    def __enter__(self) -> Self:
-        return self
+        Yields:
+            Progress reports. The last one has `finished` set, and `ok` is its verdict: corruption
+            is reported there, not raised.
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+        Raises:
+            InvalidRequestError: Both `agent_id` and `after` are given.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = requests.verify(self._namespace(namespace), agent_id, after)
+        return self._session.iterate(history.verify, request, address)
+
+    def verify_consistency(self, old: Head) -> Head:
+        """Check that the current history extends an earlier head.
+
+        Fetches all events since that head and recomputes the hash chain in this process, so no node
+        has to be trusted.
+
+        Args:
+            old: A head from `head`, or from an earlier call of this method.
+
+        Returns:
+            The current head.
+
+        Raises:
+            HistoryRewrittenError: History has changed; the error names the first commit that does
+                not match.
+            HistoryReplacedError: The cluster has been restored or recovered to a point before
+                `old`.
+
+        Example:
+            ```python
+            old = client.head()
+            commit_ts = client.put("scout", "goal", "water")
+            new = client.verify_consistency(old)
+            assert new.commit_ts >= commit_ts
+            ```
+        """
+        if not isinstance(old, Head) or len(old.chain_hash) != 32:
+            raise InvalidRequestError(f"expected a Head from head(), got {old!r:.80}")
+        return self._session.run(history.verify_consistency, old, self.namespace)
+
+    # -- Helpers ----------------------------------------------------------------------------------
+
+    def _namespace(self, namespace: str | None) -> str:
+        if namespace is None:
+            return self.namespace
+        return requests.checked_name(namespace, "namespace")
+
+    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> BaseTransaction:
+        return BaseTransaction(self._namespace(namespace), None, requests.metadata(**metadata))
+
+    def _request(
+        self, kind: Callable[..., Request], namespace: str | None, **fields: Any
+    ) -> Request:
+        return requests.build(kind, namespace=self._namespace(namespace), **fields)
+
+    def _effects(
+        self, agent_id: str, namespace: str | None, claim: HeldLease | None = None
+    ) -> EffectStore:
+        return EffectStore(self._session, self._namespace(namespace), agent_id, claim)
+
+
+class Claim(Lease):
+    """A lease on a whole agent, created by `Statehouse.claim`.
+
+    Write to the agent through these methods. They require the claim in each transaction, so they
+    cannot commit once it is lost.
+    """
+
+    def __init__(
+        self,
+        client: Statehouse,
+        namespace: str,
+        agent_id: str,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
+        holder: str | None,
+    ) -> None:
+        super().__init__(client._session, namespace, agent_id, "", ttl, timeout, holder)
+        self._client = client
+
+    def begin_transaction(self, **metadata: Unpack[TransactionFields]) -> Transaction:
+        """Start a transaction that commits only while the claim is held.
+
+        Args:
+            **metadata: Passed to `Statehouse.begin_transaction`.
+
+        Returns:
+            The open transaction.
+
+        Raises:
+            StaleOwnerError: The claim is not held, or is known to be lost.
+        """
+        tx = self._client.begin_transaction(namespace=self.namespace, **metadata)
+        tx.require(self)
+        return tx
+
+    def transact(self, fn: Callable[[Transaction], Result], **options: Any) -> Result:
+        """Run `Statehouse.transact` under the claim.
+
+        Args:
+            fn: A function that takes the transaction. It may run several times.
+            **options: Passed to `Statehouse.transact`.
+
+        Returns:
+            What `fn` returned in the attempt that committed.
+
+        Raises:
+            StaleOwnerError: The claim is not held. Nothing was written.
+            ConflictError: The attempts or the time ran out.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+
+        def fenced(tx: Transaction) -> Result:
+            tx.require(self)
+            return fn(tx)
+
+        return self._client.transact(fenced, namespace=self.namespace, **options)
+
+    def effect(
+        self,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        key: str = "",
+        arguments: Any = None,
+        unknown: Unknown = None,
+        failures: tuple[type[Exception], ...] = (),
+    ) -> Any:
+        """Run `Statehouse.effect` under the claim.
+
+        Args:
+            run_id: The run that the effect belongs to.
+            name: What the effect does, such as "charge".
+            action: Performs the effect. If it has a required parameter, it receives an
+                `EffectContext`.
+            key: Distinguishes effects with the same name.
+            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+                returns the result, or None if the effect did not happen.
+            failures: Exceptions that mean the effect did not happen. They are recorded and
+                re-raised.
+
+        Returns:
+            The result of the action, from this attempt or from the record.
+
+        Raises:
+            EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
+            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            LeaseHeldError: Another attempt was still running after the client's timeout.
+            LeaseLostError: The lease expired before the action was called.
+            StaleOwnerError: The claim is not held.
+        """
+        effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
+        store = self._client._effects(self.agent_id, self.namespace, self)
+        return store.run(effect, action, unknown, failures, ttl)
+
+    def resolve_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
+        """Record the outcome of an effect that has none, under the claim.
+
+        Args:
+            effect: From `unknown_effects`, or from an EffectUnknownError.
+            result: What later calls of `effect` return.
+            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
+
+        Returns:
+            The effect as it is now recorded.
+
+        Raises:
+            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
+            StaleOwnerError: The claim is not held. Nothing was written.
+        """
+        store = self._client._effects(self.agent_id, self.namespace, self)
+        return store.settle(effect, result, error)
+
+    def put(
+        self,
+        key: str,
+        value: Any,
+        *,
+        ttl: float | timedelta | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Write one key of the claimed agent and commit.
+
+        Args:
+            key: The key.
+            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
+                timedelta.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts.
+
+        Raises:
+            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
+            StaleOwnerError: The claim is not held. Nothing was written.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        with self.begin_transaction(**metadata) as tx:
+            tx.write(self.agent_id, key, value, ttl=ttl)
+        return tx.commit_ts
+
+    def delete(self, key: str, **metadata: Unpack[MetadataFields]) -> int:
+        """Delete one key of the claimed agent and commit.
+
+        Args:
+            key: The key.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts.
+
+        Raises:
+            StaleOwnerError: The claim is not held. Nothing was written.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        with self.begin_transaction(**metadata) as tx:
+            tx.delete(self.agent_id, key)
+        return tx.commit_ts
+
+    def revert(self, commit_ts: int, **metadata: Unpack[MetadataFields]) -> int:
+        """Run `Statehouse.revert` under the claim.
+
+        Args:
+            commit_ts: The commit to undo.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the reverting commit.
+
+        Raises:
+            ConflictError: One of the keys has changed since that commit; the error lists them.
+            InvalidRequestError: The commit wrote no key of this agent, or an old value was erased.
+            ManagedKeyError: It would corrupt an integration's data.
+            StaleOwnerError: The claim is not held. Nothing was written.
+        """
+        return self._client._revert(self.agent_id, commit_ts, self.namespace, metadata, self)
+
+    def rollback(
+        self, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
+    ) -> int | None:
+        """Run `Statehouse.rollback` under the claim.
+
+        Args:
+            at: The commit_ts, timezone-aware datetime or label to return to.
+            prefix: Only keys with this prefix.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the new commit, or None if nothing differed.
+
+        Raises:
+            ConflictError: A key with the prefix was written concurrently.
+            InvalidRequestError: `at` is invalid, an old value was erased or trimmed, or the changes
+                do not fit in one transaction.
+            ManagedKeyError: It would corrupt an integration's data.
+            StaleOwnerError: The claim is not held. Nothing was written.
+        """
+        return self._client._rollback(self.agent_id, at, prefix, self.namespace, metadata, self)
+
+
+class AsOf:
+    """A read-only view that is pinned to one commit, created by `Statehouse.as_of`.
+
+    Its methods are those of the client, and read the state at that commit. Later writes do not
+    affect the results, but erasure and retention do.
+    """
+
+    def __init__(
+        self, client: Statehouse, head: Head, namespace: str, *, stale: bool = False
+    ) -> None:
+        self._client = client
+        self._head = head
+        self._namespace = namespace
+        self._stale = stale
+
+    @property
+    def commit_ts(self) -> int:
+        """The commit that the view is pinned to."""
+        return self._head.commit_ts
+
+    @property
+    def committed_at(self) -> datetime | None:
+        """The time of that commit; None for commit_ts 0, the empty state."""
+        return self._head.committed_at
+
+    @property
+    def head(self) -> Head:
+        """That commit with the hash of all history up to it."""
+        return self._head
+
+    def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """Read the value of a key.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            default: Returned if the key has no value.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.get(agent_id, key, default, **self._pinned(namespace))
+
+    def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
+        """Read a key with its version and commit.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            The record. If the key had no value, `exists` is False.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.get_state(agent_id, key, **self._pinned(namespace))
+
+    def get_many(
+        self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
+    ) -> dict[str, StateResult]:
+        """Read several keys of an agent.
+
+        Args:
+            agent_id: The agent.
+            keys: At most 1,024 keys.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            A record for each key, including missing ones, in the given order.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.get_many(agent_id, keys, **self._pinned(namespace))
+
+    def list_keys(
+        self,
+        agent_id: str,
+        *,
+        namespace: str | None = None,
+        prefix: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        after: str = "",
+    ) -> list[str]:
+        """List the keys of an agent that had a value.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the view's namespace.
+            prefix: Only keys with this prefix.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+
+        Returns:
+            The keys in bytewise order.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        page: dict[str, Any] = {"limit": limit, "reverse": reverse, "after": after}
+        pinned = self._pinned(namespace)
+        return self._client.list_keys(agent_id, prefix=prefix, **page, **pinned)
+
+    def scan_prefix(
+        self,
+        agent_id: str,
+        prefix: str,
+        *,
+        namespace: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        after: str = "",
+    ) -> list[StateResult]:
+        """Read all keys with a prefix and their values.
+
+        Args:
+            agent_id: The agent.
+            prefix: The key prefix; "" means all keys.
+            namespace: Overrides the view's namespace.
+            limit: Return at most this many.
+            reverse: Use descending order.
+            after: Start after this key: the last one of the previous page.
+
+        Returns:
+            The records in bytewise order of their keys.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.scan_prefix(
+            agent_id, prefix, limit=limit, reverse=reverse, after=after, **self._pinned(namespace)
+        )
+
+    def read(self, *queries: Get | Scan, preview_bytes: int | None = None) -> list[Any]:
+        """Run several reads, across agents, in one request.
+
+        Args:
+            *queries: At most 1,024 `Get` and `Scan` queries.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+
+        Returns:
+            One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        pinned = [replace(query, namespace=query.namespace or self._namespace) for query in queries]
+        return self._client.read(
+            *pinned, at=self.commit_ts, stale=self._stale, preview_bytes=preview_bytes
+        )
+
+    def snapshot(self, agent_id: str, *, namespace: str | None = None) -> Snapshot:
+        """Read the entire state of an agent.
+
+        Args:
+            agent_id: The agent.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            All keys that had a value.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.snapshot(agent_id, **self._pinned(namespace))
+
+    def history(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        start_ts: At | None = None,
+        after_version: int | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        namespace: str | None = None,
+    ) -> Iterator[KeyVersion]:
+        """Iterate over the versions of a key up to the view's commit.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
+            after_version: Start after this version: the last one of the previous page.
+            reverse: Yield the newest version first.
+            limit: Yield at most this many versions.
+            namespace: Overrides the view's namespace.
+
+        Yields:
+            Each version with the commit that created it, oldest first by default.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.history(
+            agent_id,
+            key,
+            start_ts=start_ts,
+            after_version=after_version,
+            reverse=reverse,
+            limit=limit,
+            **self._pinned(namespace, "end_ts"),
+        )
+
+    def blame(
+        self, agent_id: str, *, prefix: str = "", fields: bool = True, namespace: str | None = None
+    ) -> list[KeyBlame]:
+        """Find the commit that had last set each key of an agent.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            fields: Also report the commit that set each top-level field of a JSON object.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            One entry for each key that had a value.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        pinned = self._pinned(namespace)
+        return self._client.blame(agent_id, prefix=prefix, fields=fields, **pinned)
+
+    def explain(
+        self, agent_id: str, key: str, *, limit: int = 1000, namespace: str | None = None
+    ) -> Explanation:
+        """Trace the provenance of a key's value; see `Statehouse.explain`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            limit: Include at most this many commits, nearest first.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            The graph of commits.
+
+        Raises:
+            TrimmedError: Retention has removed the data since the view was created.
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        return self._client.explain(agent_id, key, limit=limit, **self._pinned(namespace))
+
+    def diff(
+        self,
+        agent_id: str,
+        to: At | None = None,
+        *,
+        other: str | None = None,
+        prefix: str = "",
+        namespace: str | None = None,
+    ) -> Diff:
+        """Compare an agent's state in this view with another state.
+
+        Args:
+            agent_id: The agent.
+            to: The point of the other state: a commit_ts, timezone-aware datetime or label. None
+                means now.
+            other: Take the other state from this agent.
+            prefix: Only keys with this prefix.
+            namespace: Overrides the view's namespace.
+
+        Returns:
+            The keys that were added, removed or changed.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+        """
+        pinned = self._pinned(namespace, "a")
+        return self._client.diff(agent_id, b=to, other=other, prefix=prefix, **pinned)
+
+    def replay(
+        self,
+        agent_id: str = "",
+        start_ts: At | None = None,
+        *,
+        namespace: str | None = None,
+        limit: int | None = None,
+        last: int | None = None,
+        prefix: str = "",
+        run_id: str = "",
+        caused_by: int | None = None,
+    ) -> Iterator[ReplayEvent]:
+        """Iterate over the events up to the view's commit, in commit order.
+
+        Args:
+            agent_id: The agent; "" means the whole namespace.
+            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
+            namespace: Overrides the view's namespace.
+            limit: Yield at most this many events.
+            last: Start with the last this many events. Excludes `limit`.
+            prefix: Only operations on keys with this prefix.
+            run_id: Only events of this run.
+            caused_by: Only events that name this commit_ts as a cause. Excludes `run_id`.
+
+        Yields:
+            One event per transaction, with the operations that match.
+
+        Raises:
+            TrimmedError: Retention has removed events from `start_ts` on.
+        """
+        return self._client.replay(
+            agent_id,
+            start_ts,
+            limit=limit,
+            last=last,
+            prefix=prefix,
+            run_id=run_id,
+            caused_by=caused_by,
+            **self._pinned(namespace, "end_ts"),
+        )
 
     def __repr__(self) -> str:
-        return f"<Statehouse {','.join(self._config.endpoints)} namespace={self.namespace!r}>"
+        committed_at = f" of {self.committed_at.isoformat()}" if self.committed_at else ""
+        return f"<{type(self).__name__} commit_ts {self.commit_ts}{committed_at}>"
+
+    def _pinned(self, namespace: str | None, point: str = "at") -> dict[str, Any]:
+        """Return the client arguments that pin a call; `point` names the one for the commit_ts."""
+        namespace = self._namespace if namespace is None else namespace
+        return {"namespace": namespace, point: self.commit_ts, "stale": self._stale}
+
+
+def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
+    return RuleChange(
+        checked_name(agents, "agents", empty=True),
+        checked_name(keys, "keys", empty=True),
+        checked_number(versions, "versions"),
+        checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX),
+    )
+
+
+def _latest_causes(causes: set[int]) -> list[int]:
+    """Return the newest causes that fit in one commit; `explain` finds older ones through them."""
+    written = causes - {0}
+    return sorted(written)[-METADATA_CAUSES_MAX:]

@@ -11,32 +11,98 @@ from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, S
 
 
 class Cluster:
-    """Cluster administration, available as `Statehouse.cluster`."""
+    """Cluster administration, available as `Statehouse.cluster`.
+
+    Example:
+        ```python
+        status = client.cluster.status()
+        assert status.leader_name in [member.name for member in status.members]
+        ```
+    """
 
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
 
     def status(self, address: str | None = None) -> NodeStatus:
-        """The state of the node at this address, or of any node, and its view of the cluster."""
+        """Return one node's status and its view of the cluster. Needs no quorum.
+
+        Args:
+            address: The client `host:port` of the node. Defaults to any node.
+
+        Returns:
+            The status, which may be out of date on a partitioned node.
+
+        Raises:
+            UnavailableError: The node did not respond.
+        """
         return self._session.run(cluster.status, address)
 
     def add_member(self, peer_address: str) -> Iterator[AddProgress]:
-        """Adds the node at this peer address; yields progress until it votes."""
+        """Add a node to the cluster. It catches up as a learner, and then becomes a voter.
+
+        Args:
+            peer_address: The peer `host:port` of a node that is waiting to join.
+
+        Yields:
+            Progress reports, until the node is a voter.
+
+        Raises:
+            MembershipError: The change was rejected.
+            UnavailableError: There is no leader, or the call was interrupted. The addition may
+                still be in progress; check `status`.
+            PermissionDeniedError: The caller lacks the `operate` permission.
+        """
         return self._session.iterate(cluster.add_member, peer_address)
 
     def remove_member(self, name: str) -> list[Member]:
-        """Removes a member; returns those that remain."""
+        """Remove a member from the cluster.
+
+        Args:
+            name: The name of the member.
+
+        Returns:
+            The remaining members.
+
+        Raises:
+            MembershipError: The change was rejected.
+            UnavailableError: The call did not finish. The member may have been removed; check
+                `status`.
+            PermissionDeniedError: The caller lacks the `operate` permission.
+        """
         return self._session.run(cluster.remove_member, name)
 
     def stream_backup(
         self, address: str, known: Collection[bytes] = ()
     ) -> Iterator[StateCopy | bytes]:
-        """Copies the state of one node: yields what it copies, then the bytes of the files.
+        """Stream a consistent copy of one node's state.
 
-        known: fingerprints of tables to leave out. `statehousectl backup` makes a file of it.
+        This is the low-level call behind `statehousectl backup`, which writes a backup file.
+
+        Args:
+            address: The client `host:port` of the node.
+            known: Fingerprints of files to skip, for an incremental backup.
+
+        Yields:
+            A `StateCopy` manifest, and then the contents of its files in order, as chunks of bytes.
+
+        Raises:
+            UnavailableError: The connection failed. The stream is not resumed.
+            PermissionDeniedError: The caller may not take backups.
         """
         return self._session.iterate(cluster.copy_state, address, known)
 
     def transfer_leadership(self, name: str | None = None) -> Leader:
-        """Makes this member, or the most up-to-date one, the leader; returns the new leader."""
+        """Transfer leadership to another member.
+
+        Args:
+            name: The new leader. Defaults to the most up-to-date member.
+
+        Returns:
+            The new leader.
+
+        Raises:
+            MembershipError: The transfer was rejected.
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PermissionDeniedError: The caller lacks the `operate` permission.
+        """
         return self._session.run(cluster.transfer_leadership, name)

@@ -9,14 +9,20 @@ see docs/decisions/0036.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, cast
+from datetime import timedelta
+from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse import values
-from statehouse._calls import leases, reads
+from statehouse._calls import history, leases, reads
+from statehouse._session.drivers import BlockingSession
+from statehouse._sync.leases import Lease
+from statehouse._sync.transaction import Transaction
+from statehouse._wire import commits, requests
 from statehouse.errors import (
     ConflictError,
     EffectFailedError,
@@ -26,120 +32,14 @@ from statehouse.errors import (
 )
 from statehouse.models.effects import BEGUN, DONE, FAILED, LOST, Effect, EffectContext
 from statehouse.models.history import Lineage
+from statehouse.models.leases import HeldLease
+from statehouse.models.state import StateResult
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-    from datetime import timedelta
-    from typing import Literal
+Action = Callable[[], Any] | Callable[[EffectContext], Any]
+Unknown = Literal["again"] | Action | None
 
-    from statehouse._sync.client import Statehouse
-    from statehouse.models.history import KeyVersion
-    from statehouse.models.leases import HeldLease
-    from statehouse.models.state import StateResult
-
-    Action = Callable[[], Any] | Callable[[EffectContext], Any]
-    Unknown = Literal["again"] | Action | None
-
-_STATE: Final = "effect.state"
-"""In the metadata of an attempt's commits; a record that was copied or rolled back lacks it."""
-
-
-class Effects:
-    """The methods of `Statehouse` for effects."""
-
-    def effect(
-        self,
-        agent_id: str,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        key: str = "",
-        arguments: Any = None,
-        unknown: Unknown = None,
-        failures: tuple[type[Exception], ...] = (),
-        ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
-    ) -> Any:
-        """Runs an action once for this agent, run, name and key.
-
-        A worker that is paused for longer than `ttl` can resume after another one has retried the
-        action. Only the outside service can prevent that duplicate: send it the idempotency key.
-
-        Args:
-            agent_id: The agent that stores the record.
-            run_id: The run that the effect belongs to.
-            name: What the effect does, such as "charge".
-            action: Does it. If it has a required parameter, it receives an `EffectContext`.
-            key: Distinguishes effects with the same name.
-            arguments: A JSON value that is recorded, and must be the same at every attempt.
-            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "again" runs the action again. A function, called like
-                `action`, returns the result, or None if the effect did not happen.
-            failures: Exceptions that mean the effect did not happen. They are recorded.
-            ttl: Seconds after the death of a worker until another one may continue.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The result of the action, from this attempt or from the record.
-
-        Raises:
-            EffectFailedError: An earlier attempt raised one of `failures`.
-            EffectUnknownError: The outcome is not on record; settle it with `resolve_effect`.
-            InvalidRequestError: The effect was begun with other arguments, or `unknown` is invalid.
-            LeaseHeldError: Another attempt was still running after the client's timeout.
-            LeaseLostError: The lease expired before the action was called.
-        """
-        store = EffectStore(cast("Statehouse", self), agent_id, namespace)
-        return store.run(Effect(run_id, name, key, arguments), action, unknown, failures, ttl)
-
-    def unknown_effects(
-        self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
-    ) -> list[Effect]:
-        """Lists the effects that began, have no outcome, and are not being attempted now.
-
-        Reads the agent's events, so its cost grows with the agent's history, also with `run_id`.
-        Erased effects are not listed.
-        """
-        client = cast("Statehouse", self)
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).place
-        states: dict[str, str] = {}
-        for event in client.replay(agent_id, namespace=namespace, prefix=prefix, preview_bytes=0):
-            keys = [operation.key for operation in event.operations if operation.mark is None]
-            state = event.metadata.extra.get(_STATE, BEGUN)
-            states |= dict.fromkeys(filter(Effect.is_record_key, keys), state)
-        held = {lease.name for lease in client.list_leases(agent_id, namespace=namespace)}
-        store = EffectStore(client, agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
-        effects = [(store.find(Effect.named(key)))[0] for key in candidates]
-        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
-
-    def resolve_effect(
-        self,
-        agent_id: str,
-        effect: Effect,
-        *,
-        result: Any = None,
-        error: str = "",
-        namespace: str | None = None,
-    ) -> Effect:
-        """Records the outcome of an effect that has none.
-
-        Args:
-            agent_id: The agent that stores the record.
-            effect: From `unknown_effects`, or from an EffectUnknownError.
-            result: What later calls return.
-            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The effect as it is now recorded.
-
-        Raises:
-            EffectUnknownError: Another attempt began or ended since; nothing was written.
-        """
-        store = EffectStore(cast("Statehouse", self), agent_id, namespace)
-        return store.settle(effect, result, error)
+STATE_METADATA: Final = "effect.state"
+"""A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
 
 
 class EffectStore:
@@ -147,14 +47,14 @@ class EffectStore:
 
     def __init__(
         self,
-        client: Statehouse,
+        session: BlockingSession,
+        namespace: str,
         agent_id: str,
-        namespace: str | None,
         claim: HeldLease | None = None,
     ) -> None:
-        self._client = client
+        self._session = session
         self._agent_id = agent_id
-        self._namespace = client._namespace(namespace)
+        self._namespace = namespace
         self._claims = () if claim is None else (claim,)
 
     def run(
@@ -165,26 +65,28 @@ class EffectStore:
         failures: tuple[type[Exception], ...],
         ttl: float | timedelta,
     ) -> Any:
-        """Runs the action unless the effect has ended; returns its result."""
+        """Run the action unless the effect has an outcome, and return its result."""
         if not (unknown is None or unknown == "again" or callable(unknown)):
-            raise InvalidRequestError(f'unknown={unknown!r}: it takes None, "again" or a function')
+            raise InvalidRequestError(
+                f'unknown must be None, "again" or a function, got {unknown!r}'
+            )
         effect = effect.in_agent(self._namespace, self._agent_id)
-        record = self._client.get_state(self._agent_id, effect.place, self._namespace)
+        record = self._read(effect)
         known = self._resolve(effect, record) if record.exists else None
         if known is not None and known.has_ended:
             _check_arguments(known, effect)
             return _outcome_of(known)
-        lease = self._client.lease(self._agent_id, effect.place, ttl, namespace=self._namespace)
+        lease = Lease(self._session, self._namespace, self._agent_id, effect.place, ttl)
         lease.acquire()
         try:
-            with self._client._session.keep_alive(leases.renew, lease, *self._claims):
+            with self._session.keep_alive(leases.renew, lease, *self._claims):
                 return self._attempt(effect, action, unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
                 lease.release()
 
     def settle(self, effect: Effect, result: Any, error: str) -> Effect:
-        """Records an outcome, unless another attempt began or ended since `effect` was read."""
+        """Record an outcome, unless another attempt began or ended since `effect` was read."""
         known, read_at = self.find(effect)
         is_superseded = known is not None and known.commit_ts != effect.commit_ts
         if known is not None and (known.has_ended or (is_superseded and known.state != LOST)):
@@ -193,9 +95,13 @@ class EffectStore:
         return self._write(ended, read_at)
 
     def find(self, effect: Effect) -> tuple[Effect | None, int]:
-        """Returns what is known of the effect (None: it never began), and as of which commit_ts."""
-        record = self._client.get_state(self._agent_id, effect.place, self._namespace)
+        """Return what is known of the effect (None: it never began), and as of which commit_ts."""
+        record = self._read(effect)
         return self._resolve(effect, record), record.served_at
+
+    def _read(self, effect: Effect) -> StateResult:
+        address = commits.place(self._namespace, self._agent_id, effect.place)
+        return self._session.run(reads.get_place, address, effect.place, None)
 
     def _resolve(self, effect: Effect, record: StateResult) -> Effect | None:
         if not record.commit_ts:
@@ -215,21 +121,22 @@ class EffectStore:
 
     def _search_history(self, effect: Effect, end_ts: int) -> Effect | None:
         found = None
-        versions = self._client.history(
-            self._agent_id,
-            effect.place,
-            end_ts=end_ts,
-            reverse=True,
+        request = requests.build(
+            wire.VersionsRequest,
             namespace=self._namespace,
+            agent_id=self._agent_id,
+            key=effect.place,
+            newest_first=True,
+            **requests.span(None, end_ts, None),
         )
-        with closing(cast("Generator[KeyVersion, None]", versions)) as newest_first:
-            for version in newest_first:
+        with closing(self._session.iterate(history.versions, request)) as versions:
+            for version in versions:
                 if version.erased or version.trimmed:
                     lost = replace(effect, state=LOST, commit_ts=version.commit_ts)
                     return _prevailing(lost, found)
                 if not version.exists:
                     continue
-                known, is_attempt = Effect.of(version), _STATE in version.metadata.extra
+                known, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
                 if is_attempt and known.state == DONE:
                     return known
                 found = _prevailing(known, found)
@@ -238,14 +145,14 @@ class EffectStore:
         return found
 
     def _end_of_hidden_past(self, at: int) -> int:
-        """Returns the last commit_ts of the name's past that `history` omits at `at`, or 0.
+        """Return the last commit_ts of the name's past that `history` omits at `at`, or 0.
 
         A name that was reused for a fork shows its parent's history, and not its own past.
         """
-        request = self._client._request(
-            wire.LineageRequest, self._namespace, agent_id=self._agent_id, at=at
+        request = requests.build(
+            wire.LineageRequest, namespace=self._namespace, agent_id=self._agent_id, at=at
         )
-        lineage = self._client._session.run(reads.model, request, Lineage)
+        lineage = self._session.run(reads.model, request, Lineage)
         return lineage.removed_at - 1 if lineage.ancestry and lineage.removed_at else 0
 
     def _attempt(
@@ -281,10 +188,10 @@ class EffectStore:
         return result
 
     def _call(self, function: Action, context: EffectContext) -> Any:
-        return self._client._session.outcome_of(context.call(function))
+        return self._session.outcome_of(context.call(function))
 
     def _finish(self, ended: Effect) -> None:
-        """Records the outcome of our attempt. It does not need the lease: the action has run."""
+        """Record the outcome of our attempt. It does not need the lease: the action has run."""
         try:
             self._write(ended, ended.commit_ts)
         except EffectUnknownError:
@@ -296,14 +203,14 @@ class EffectStore:
             self._write(ended, read_at)
 
     def _write(self, effect: Effect, read_at: int, *required: HeldLease) -> Effect:
-        """Records a new state, unless the key changed after `read_at`."""
-        tx = self._client.begin_transaction(
-            namespace=self._namespace,
+        """Record a new state, unless the key changed after `read_at`."""
+        metadata = requests.metadata(
             run_id=effect.run_id,
             tool_call_id=effect.key,
             reason=str(effect),
-            extra={_STATE: effect.state},
+            extra={STATE_METADATA: effect.state},
         )
+        tx = Transaction(self._session, self._namespace, None, metadata)
         for lease in (*self._claims, *required):
             tx.require(lease)
         tx.write(self._agent_id, effect.place, effect.to_record(), if_unchanged_since=read_at)
@@ -318,24 +225,24 @@ class EffectStore:
 
 
 def _prevailing(earlier: Effect | None, later: Effect | None) -> Effect | None:
-    """Returns the record that says more about what happened; of equal ones, the later."""
+    """Return the record with the more definite state, or on a tie the later one."""
     ranks = (BEGUN, LOST, FAILED, DONE)
     records = [record for record in (later, earlier) if record is not None]
     return max(records, key=lambda record: ranks.index(record.state), default=None)
 
 
 def _check_arguments(known: Effect, effect: Effect) -> None:
-    # As they are read back: a tuple comes as a list.
+    # Compare after a JSON round trip, which turns tuples into lists.
     arguments = values.decode(*values.encode(effect.arguments))
     if known.state != LOST and known.arguments != arguments:
         raise InvalidRequestError(
-            f"{effect} was begun with the arguments {known.arguments!r:.100}, not with "
-            f"{effect.arguments!r:.100}; give what differs a key of its own"
+            f"{effect} was started with the arguments {known.arguments!r:.100}, not with "
+            f"{effect.arguments!r:.100}; use a different key= for different arguments"
         )
 
 
 def _outcome_of(effect: Effect) -> Any:
-    """Returns the result of an effect that has ended, or raises EffectFailedError."""
+    """Return the result of an effect that has ended, or raises EffectFailedError."""
     if effect.state == FAILED:
         raise EffectFailedError(f"{effect} failed: {effect.error}", effect)
     return effect.result
@@ -349,8 +256,8 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
             effect,
         )
     return EffectUnknownError(
-        f"{effect} began at commit_ts {effect.commit_ts}, and nobody knows whether it happened; "
-        "find out, then record it with `resolve_effect`, or say what to do by `unknown=`",
+        f"{effect} began at commit_ts {effect.commit_ts}, and its outcome is unknown. Find out "
+        "whether it happened and record that with `resolve_effect`, or pass `unknown=`",
         effect,
     )
 

@@ -1,26 +1,23 @@
 # Generated from _async/subscription.py by scripts/generate_sync.py; do not edit.
-"""Reads events and acknowledges them; `SubscriptionReader` keeps the cursor."""
+"""The methods of a subscription that do I/O. Its state is in `SubscriptionReader`."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from statehouse._calls.subscription import SubscriptionReader
+from statehouse._session.drivers import BlockingSession
 from statehouse.models.events import ReplayEvent
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse._session.drivers import BlockingSession
 
 
 class Subscription(SubscriptionReader):
-    """A durable reader of events, made by `Statehouse.subscribe`.
+    """A durable stream of events, created by `Statehouse.subscribe`.
 
-    Iterate over it with ``for`` and ``ack`` each event you have handled: after a
-    restart it continues after the last acknowledged one. ``with``, or ``close()``, ends
-    it; the cursor stays.
+    Iterate over it, and `ack` each event after handling it. After a restart it resumes after the
+    last acknowledged event, so delivery is at least once. For exactly-once writes, use
+    `Transaction.acknowledge`. As a context manager it closes at the end of the block.
     """
 
     def __init__(
@@ -30,24 +27,32 @@ class Subscription(SubscriptionReader):
         self._session = session
 
     def __iter__(self) -> Iterator[ReplayEvent]:
-        """The events after the position, as they are committed; ends only after `close`."""
-        with closing(self._session.iterate(self._follow)) as following:
-            for event in following:
+        """Yield the events after the acknowledged position as they are committed, until `close`."""
+        with closing(self._session.iterate(self._follow)) as events:
+            for event in events:
                 if self.closed:
                     return
                 if isinstance(event, ReplayEvent):
                     yield event
 
     def ack(self, event: ReplayEvent | int) -> int:
-        """Acknowledges everything up to this event, or commit_ts; returns the position.
+        """Acknowledge all events up to this one. The position never moves backwards.
 
-        The position never moves back. Raises CursorMovedError if another reader of the same name
-        has moved the cursor: subscribe anew.
+        Args:
+            event: The event, or its commit_ts.
+
+        Returns:
+            The new position, a commit_ts.
+
+        Raises:
+            CursorMovedError: Another subscriber with the same name moved the cursor; subscribe
+                again.
+            OutcomeUnknownError: The cursor may have moved. Call `ack` again to find out.
         """
         return self._session.run(self._acknowledge_event, event)
 
     def close(self) -> None:
-        """Ends the iteration; one in another task ends within seconds. The cursor stays."""
+        """Stop iterating; an iteration in another thread stops within seconds. The cursor stays."""
         self.closed = True
 
     def __enter__(self) -> Self:

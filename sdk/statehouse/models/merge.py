@@ -19,7 +19,7 @@ ABSENT means that the key does not exist, in the arguments and in the result.
 """
 
 Choice = Word | Resolver
-Choose = Choice | Mapping[str, Choice]
+Strategy = Choice | Mapping[str, Choice]
 """One choice for all conflicts, or one for each prefix of keys; the longest prefix counts."""
 
 

@@ -77,7 +77,9 @@ def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monke
 
         tasks = []
         monkeypatch.setattr(Node, "submit", submit_once)
-        with pytest.raises(NotFoundError, match="committed at commit_ts 1, but its sum was erased"):
+        with pytest.raises(
+            NotFoundError, match="committed at commit_ts 1, but its result was erased"
+        ):
             await client.increment("a", "n", 5)
 
     on_a_node(scenario)
@@ -120,7 +122,7 @@ def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
         tx.create("a", "k", 1)
         tx.append("a", "log/", 1)
         for key in ("n", "k"):
-            with pytest.raises(InvalidRequestError, match="decided by the commit"):
+            with pytest.raises(InvalidRequestError, match="only known at commit"):
                 await tx.get_state("a", key)
         assert await tx.list_keys("a", prefix="log/") == []
         tx.write("a", "n", 7)
@@ -134,7 +136,7 @@ def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
 @pytest.mark.parametrize("number", [True, 1.0, "1", None, 2**63, -(2**63) - 1])
 def test_only_whole_numbers_of_64_bits_can_be_added(number):
     tx = AsyncStatehouse().begin_transaction()
-    with pytest.raises(InvalidRequestError, match="64 bits"):
+    with pytest.raises(InvalidRequestError, match="signed 64-bit integer"):
         tx.increment("a", "n", number)
 
 

@@ -191,7 +191,7 @@ def test_several_reads_of_a_transaction_are_one_call_and_all_are_checked(on_a_no
                 async with client.begin_transaction() as again:
                     again.write("room", "b3", 1)
         assert await client.begin_transaction().read() == []
-        with pytest.raises(InvalidRequestError, match="at one commit"):
+        with pytest.raises(InvalidRequestError, match="reads from one snapshot"):
             await client.begin_transaction().read(Get("room", "a", at=1))
 
     on_a_node(scenario)

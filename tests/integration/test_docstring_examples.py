@@ -1,0 +1,62 @@
+"""Runs the examples in the client's docstrings against a real node."""
+
+import ast
+import asyncio
+import inspect
+import re
+import textwrap
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+from statehouse.testing import Server
+
+import statehouse
+
+ASYNC_CLASSES = [name for name in statehouse.__all__ if name.startswith("Async")]
+BLOCKING_CLASSES = [name.removeprefix("Async") for name in ASYNC_CLASSES]
+
+
+def examples(class_names):
+    found = []
+    for cls in (getattr(statehouse, name) for name in class_names):
+        methods = {name: item for name, item in vars(cls).items() if inspect.isfunction(item)}
+        for item in {cls, *methods.values()}:
+            blocks = re.findall(r"```python\n(.*?) *```", item.__doc__ or "", re.DOTALL)
+            found += [(item.__qualname__, textwrap.dedent(block)) for block in blocks]
+    assert found
+    return [pytest.param(code, id=name) for name, code in sorted(found)]
+
+
+@pytest.fixture(scope="module")
+def server():
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture
+def scope(server, monkeypatch):
+    """The globals of an example. New clients connect to an empty namespace on the server."""
+    monkeypatch.setenv("STATEHOUSE_URL", server.url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", uuid4().hex)
+    monkeypatch.delenv("STATEHOUSE_CREDENTIALS", raising=False)
+    return {name: getattr(statehouse, name) for name in statehouse.__all__} | {
+        "timedelta": timedelta
+    }
+
+
+@pytest.mark.parametrize("code", examples(BLOCKING_CLASSES))
+def test_blocking_example(code, scope):
+    with statehouse.Statehouse() as client:
+        exec(code, scope | {"client": client})
+
+
+@pytest.mark.parametrize("code", examples(ASYNC_CLASSES))
+def test_asyncio_example(code, scope):
+    compiled = compile(code, "<example>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+    async def run():
+        async with statehouse.AsyncStatehouse() as client:
+            await eval(compiled, scope | {"client": client})
+
+    asyncio.run(run())

@@ -1,0 +1,69 @@
+"""Checks that hold for every public class, method and function."""
+
+import inspect
+import re
+import typing
+
+import pytest
+import statehouse.models
+
+import statehouse
+
+EXPORTS = {
+    name: getattr(module, name)
+    for module in (statehouse, statehouse.models)
+    for name in module.__all__
+}
+CLIENT_CLASSES = [name for name in EXPORTS if f"Async{name.removeprefix('Async')}" in EXPORTS]
+V1_METHODS = {
+    "begin_transaction",
+    "get_state",
+    "get_state_at_version",
+    "replay",
+    "replay_events",
+    "replay_pretty",
+    "scan_prefix",
+}
+
+
+def public_methods(cls):
+    members = inspect.getmembers(cls, inspect.isfunction)
+    return {name: method for name, method in members if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("name", EXPORTS)
+def test_annotations_resolve_at_run_time(name):
+    """pydantic, FastAPI and the tool decorators of agent frameworks evaluate annotations."""
+    export = EXPORTS[name]
+    annotated = [export] if inspect.isfunction(export) or inspect.isclass(export) else []
+    if inspect.isclass(export):
+        for member_name, member in inspect.getmembers(export):
+            function = member.fget if isinstance(member, property) else member
+            is_public = member_name == "__init__" or not member_name.startswith("_")
+            if is_public and (inspect.isfunction(function) or inspect.ismethod(function)):
+                annotated.append(function)
+    for item in annotated:
+        assert typing.get_type_hints(item).keys() >= inspect.get_annotations(item).keys()
+
+
+@pytest.mark.parametrize("name", CLIENT_CLASSES)
+def test_docstrings_describe_parameters_and_results(name):
+    for method in public_methods(EXPORTS[name]).values():
+        if not method.__qualname__.startswith((f"{name}.", "BaseTransaction.")):
+            continue  # Inherited bookkeeping that only the SDK itself calls.
+        docstring = inspect.getdoc(method)
+        signature = inspect.signature(method)
+        arguments = docstring.partition("Args:\n")[2].partition("\n\n")[0]
+        documented = re.findall(r"^    \**(\w+): ", arguments, re.MULTILINE)
+        assert documented == list(signature.parameters)[1:], method.__qualname__
+        has_result = "Returns:" in docstring or "Yields:" in docstring
+        assert has_result == (signature.return_annotation != "None"), method.__qualname__
+
+
+@pytest.mark.parametrize("name", CLIENT_CLASSES)
+def test_namespace_is_keyword_only_outside_the_v1_methods(name):
+    exempt = V1_METHODS if name.endswith("Statehouse") else set()
+    for method_name, method in public_methods(EXPORTS[name]).items():
+        namespace = inspect.signature(method).parameters.get("namespace")
+        if namespace and method_name not in exempt:
+            assert namespace.kind is namespace.KEYWORD_ONLY, method.__qualname__
