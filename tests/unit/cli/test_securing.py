@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 from statehouse._ca import Authority
-from statehouse._sync.client import Statehouse
+from statehouse._sync.cluster import Cluster
 from statehouse._x509 import end_of
 from statehouse.cli import cert
 from statehouse.cli.main import cli
@@ -194,7 +194,7 @@ def test_old_ca_is_not_retired_on_the_word_of_a_node_without_a_leader(secure, mo
     secure("init", "n1=10.0.0.1")
     secure("new-ca")
     joining = SimpleNamespace(name="n4", leader_name="", members=())
-    monkeypatch.setattr(Statehouse, "cluster_status", lambda _: joining)
+    monkeypatch.setattr(Cluster, "status", lambda _: joining)
     secure("new-ca", "--finish", fails="n4 knows no leader")
     assert Authority(Path("secure"), datetime.now(UTC), 90).is_replacing
 
