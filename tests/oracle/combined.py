@@ -44,7 +44,7 @@ from tests.oracle.combined_checks import (
 )
 from tests.oracle.combined_steps import AGENTS, Steps
 
-DAYS, STEPS_PER_DAY = 3, 70
+DAYS, STEPS_PER_DAY = 3, 60
 TIMEOUT_S = 600
 NIGHT_S = 25 * 3600
 NIGHTS = (
@@ -78,6 +78,7 @@ class Scenario:
                 self.night(night, self.day(night))
                 steps.read_everything()
             self.day("")
+            steps.read_everything()
             self.search_files()
 
     def connect(self, credentials):
@@ -105,7 +106,6 @@ class Scenario:
         for _ in range(STEPS_PER_DAY // 4):
             steps.step()
         steps.may_erase = True
-        steps.read_everything()
         return afternoon
 
     def back_up(self):

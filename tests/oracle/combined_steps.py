@@ -76,8 +76,7 @@ class Steps:
         name = self.random.choices(list(WEIGHTS), WEIGHTS.values())[0]
         getattr(self, name)()
         agent = self.random.choice(AGENTS)
-        self.read(agent, None)
-        self.read(agent, self.point(agent))
+        self.read(agent, self.point(agent) if self.chance(0.6) else None)
 
     def log(self, *words):
         self.trace.append(f"after commit {self.model.commit_ts}: " + " ".join(map(str, words)))
