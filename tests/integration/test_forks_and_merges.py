@@ -161,3 +161,18 @@ class TestForksAndMerges:
         with pytest.raises(UnrelatedAgentsError):
             client.merge(f"{agent_id}-stranger", agent_id)
         assert client.merge(agent_id, agent_id).commit_ts is None
+
+
+def test_a_deletion_stays_when_a_source_has_merged_a_recreated_agent(cluster, agent_id):
+    with cluster.client(namespace=agent_id) as client:
+        client.put("root", "goal", "water")
+        for name in ("writer", "source", "target"):
+            client.fork("root", name)
+        point = client.put("writer", "note", "deleted by the target")
+        client.merge("writer", "target")
+        client.delete("target", "note")
+        client.remove_agent("writer")
+        client.fork("writer", "writer", at=point)
+        client.merge("writer", "source")
+        assert client.merge("source", "target").written == ()
+        assert client.get("target", "note") is None

@@ -236,6 +236,9 @@ class _Merging:
         # Merges of the later agent of this name have moved the label, here and in others that were
         # merged into this one. At that moment they had it still.
         for other_id, through in side.points(key).items():
+            # One label cannot name two generations, so a contained state may know an earlier one.
+            contained = await self._ancestry(State(other_id, through))
+            point = max(point, contained.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:
                 continue
             then = await self._ancestry(State(other_id, min(through, commit_ts)))
