@@ -149,6 +149,8 @@ class Model:
             before = [one.version for one in before if one.commit_ts > lives[-1].after]
             if not operation.key.startswith(marks.LEASE):  # Forks inherit no leases.
                 before += [one.version for one in life.versions if one.name[2] == name[2]]
+            if operation.key == marks.ERASED:
+                before = [self._last_erasure(*name[:2], commit_ts)]
             numbers.append(max([lives[-1].version, *before]) + 1)
             self.versions.append(Version(operation, numbers[-1], commit_ts, time_us))
             self.versions[-1].read_through = (life,)
@@ -161,6 +163,16 @@ class Model:
         self.commits.append((commit_ts, time_us, made))
         results = tuple([result for _, result in written if result is not None])
         return Committed(commit_ts, time_us, tuple(numbers), results)
+
+    def _last_erasure(self, namespace, agent_id, at):
+        """The version of the last erasure's mark since the removal, own or else inherited."""
+        life, name = self.life(namespace, agent_id, at), (namespace, agent_id, marks.ERASED)
+        for version in reversed(self.versions):
+            if version.name == name and life.after < version.commit_ts <= at:
+                return version.version
+        if not life.fork:
+            return 0
+        return self._last_erasure(namespace, life.fork[0], min(at, life.fork[1]))
 
     def _erase(self, agent, life, key, prefix, before, *, removes):
         """Forgets what is read through the agent; a key that holds such a value is deleted."""
