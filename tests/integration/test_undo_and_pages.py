@@ -133,3 +133,14 @@ def test_more_than_fits_into_one_transaction_is_refused_whole(client, agent_id):
         client.restore(agent_id, before)
     assert client.restore(agent_id, before, prefix="k0") is not None
     assert client.list_keys(agent_id, limit=2) == ["first", "k1000"]
+
+
+def test_revert_of_a_removed_generation_leaves_an_inherited_value_alone(cluster, agent_id):
+    with cluster.client(namespace=agent_id) as client:
+        old = client.put("copy", "goal", "of the removed generation")
+        client.put("parent", "goal", "inherited, also as version 1")
+        client.remove_agent("copy")
+        client.fork("parent", "copy")
+        with pytest.raises(ConflictError):
+            client.revert("copy", old)
+        assert client.get("copy", "goal") == "inherited, also as version 1"

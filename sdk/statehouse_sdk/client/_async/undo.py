@@ -55,8 +55,13 @@ async def revert(
         before = await client.get_many(
             agent_id, versions, namespace, at=commit_ts - 1, verified=True
         )
+        current = await client.get_many(agent_id, versions, namespace, preview_bytes=0)
         for key, version in versions.items():
-            tx.require(agent_id, key, version=version)
+            if current[key].version == version and current[key].commit_ts != commit_ts:
+                # A fork under a reused name inherited the same number. This fails for the removal.
+                tx.require(agent_id, key, unchanged_since=commit_ts)
+            else:
+                tx.require(agent_id, key, version=version)
         advice = "write the values that are right now"
         await _write_back(client, tx, agent_id, before, commit_ts - 1, advice)
     return tx.commit_ts

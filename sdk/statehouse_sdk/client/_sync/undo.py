@@ -54,8 +54,13 @@ def revert(
         # An erasure leaves no new version of a key that is deleted, but it counts for every list.
         tx.list_keys(agent_id, prefix=min(versions), limit=1)
         before = client.get_many(agent_id, versions, namespace, at=commit_ts - 1, verified=True)
+        current = client.get_many(agent_id, versions, namespace, preview_bytes=0)
         for key, version in versions.items():
-            tx.require(agent_id, key, version=version)
+            if current[key].version == version and current[key].commit_ts != commit_ts:
+                # A fork under a reused name inherited the same number. This fails for the removal.
+                tx.require(agent_id, key, unchanged_since=commit_ts)
+            else:
+                tx.require(agent_id, key, version=version)
         advice = "write the values that are right now"
         _write_back(client, tx, agent_id, before, commit_ts - 1, advice)
     return tx.commit_ts
