@@ -191,8 +191,13 @@ class SdkModel(Model):
         ):
             return False
         # The engine knows up to where it has trimmed a name, but not which keys.
-        names = {self.name_of(ancestor) for ancestor in self.ancestry(life)[1:]} | {agent}
-        return any(name in names and at < end for (name, *_), end in self.trimmable.items())
+        ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(life)[1:]}
+        # A fork that was removed by yesterday no longer keeps what it inherited.
+        is_released = at < self.horizon and self.generation(agent, self.horizon) is not life
+        return any(
+            (name in ancestors and is_released) or (name in {agent, *ancestors} and at < end)
+            for (name, *_), end in self.trimmable.items()
+        )
 
     # -- Merges
 
