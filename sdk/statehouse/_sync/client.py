@@ -1076,8 +1076,14 @@ class Statehouse:
             before = self.get_many(
                 agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
             )
+            current = self.get_many(agent_id, versions, namespace=namespace, preview_bytes=0)
             for key, version in versions.items():
-                tx.require(agent_id, key, version=version)
+                if current[key].version == version and current[key].commit_ts != commit_ts:
+                    # A fork under a reused name inherited the same version number. The removal
+                    # makes this condition fail.
+                    tx.require(agent_id, key, unchanged_since=commit_ts)
+                else:
+                    tx.require(agent_id, key, version=version)
             advice = "write the correct values directly"
             self._write_back(tx, agent_id, before, commit_ts - 1, advice)
         return tx.commit_ts
