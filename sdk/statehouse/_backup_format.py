@@ -1,12 +1,12 @@
-"""Writes and reads backup files: tar archives of the files of a database.
+"""The backup file format: a tar archive of database files.
 
-    tables/FINGERPRINT   a table; it never changes, so a later backup may leave it out
-    state/NAME           another file of the database
-    backup.json          what this is a backup of, and which entry of which backup each file is
-    SHA256SUMS           the last entry: without it the backup is not whole
+    tables/FINGERPRINT   an SST file; immutable, so an incremental backup may omit it
+    state/NAME           any other database file
+    backup.json          the manifest: what was backed up, and which backup holds each file
+    SHA256SUMS           the last entry; a backup without it is incomplete
 
-So `tar` unpacks a backup and `sha256sum -c` checks it. An entry that was broken off in a pipe is
-filled with zeros and written again: of entries with one name, the last counts.
+`tar` can unpack a backup and `sha256sum -c` can verify it. When writing to a pipe, an interrupted
+entry is padded with zeros and written again; the last entry with a given name wins.
 """
 
 from __future__ import annotations
@@ -14,23 +14,21 @@ from __future__ import annotations
 import json
 import os
 import tarfile
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from typing import IO, Any, Final
 
 FORMAT: Final = 1
 STORE_FORMAT: Final = 4
 FEATURE_LEVEL: Final = 6
-"""What this release restores at most: the format of a database, and its feature level."""
+"""The highest store format and feature level that this release can restore."""
 STALE: Final = (
     "STALE: it was taken with --stale, so it may lack commits and erasures that were acknowledged "
     "before it began"
 )
-"""What every command says of a backup that is labelled as stale."""
+"""The warning that commands print for a backup labelled as stale."""
 _KIND: Final = "statehouse backup"
 _MANIFEST: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"
@@ -38,36 +36,36 @@ _TABLES: Final = "tables/"
 _STATE: Final = "state/"
 _BLOCK_BYTES: Final = 512
 FINGERPRINTED_BYTES: Final = 16 * 1024
-"""The end of a table that its fingerprint covers; nodes compute it, too."""
+"""A table's fingerprint is the SHA-256 of this many trailing bytes. Nodes compute it too."""
 _READ_BYTES: Final = 1024 * 1024
-_AGAIN: Final = "copy it again, or use another one"
+_ADVICE: Final = "copy it again, or use another one"
 
 
-class BackupRefused(Exception):
-    """The file cannot be used as a backup; the text says why and what to do."""
+class BackupError(Exception):
+    """A backup cannot be written or used. The message says why and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredFile:
-    """A file of the database, and the entry that holds it."""
+    """A database file and the archive entry that holds it."""
 
     name: str
     entry: str
     size_bytes: int
     sha256: str
     backup: str = ""
-    """The name of the earlier backup that holds it; empty: this one does."""
+    """The name of the earlier backup that holds the entry, or empty for this backup."""
 
     @property
     def fingerprint(self) -> bytes:
-        """What a node knows the table by; empty for other files."""
+        """The fingerprint of a table, or empty for other files."""
         table = self.entry.startswith(_TABLES)
         return bytes.fromhex(self.entry.removeprefix(_TABLES)) if table else b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """What a backup holds: all commits of a cluster up to `commit_ts`."""
+    """Describes a backup, which holds all commits of a cluster up to `commit_ts`."""
 
     cluster_id: str
     node_name: str
@@ -77,119 +75,116 @@ class Manifest:
     chain_head: str
     store_format: int
     since_commit_ts: int = 0
-    """Where the backup ends that this one goes on from; 0: it needs no other."""
+    """The last commit of the base backup, or 0 for a full backup."""
     level: int = 0
     """The feature level of the cluster."""
     stale: bool = False
-    """Whether it was taken without proof that it holds all commits acknowledged before."""
+    """Whether it was taken without confirming that it has all acknowledged commits."""
     files: tuple[StoredFile, ...] = field(repr=False)
 
 
 class Writer:
-    """Writes a backup to a file or a pipe, one entry after the other."""
+    """Writes a backup sequentially to a file or a pipe."""
 
-    def __init__(self, file: IO[bytes], *, lasting: bool = False) -> None:
-        """lasting: an entry counts once the disk has it, so that `resume` finds no other."""
+    def __init__(self, file: IO[bytes], *, resumable: bool = False) -> None:
+        """With `resumable`, each entry is fsynced before its header is written, for `resume`."""
         self._file = file
-        self._lasting = lasting
+        self._resumable = resumable
         self._sums: dict[str, str] = {}
-        self._places: dict[str, tuple[int, int]] = {}
-        """Where the content of each entry lies in a file, and its size."""
+        self._extents: dict[str, tuple[int, int]] = {}
+        """The offset and size of each entry's content, if the file is seekable."""
         self._entry = ""
-        self.left_bytes = 0
-        """What the entry still lacks."""
+        self.remaining_bytes = 0
+        """Bytes still to be written to the current entry."""
 
-    def check_room(self, size_bytes: int) -> None:
-        """Raises BackupRefused if the disk of a file has no room for this much more."""
+    def check_free_space(self, size_bytes: int) -> None:
+        """Raise BackupError if the file's disk has less than `size_bytes` free."""
         if not self._file.seekable():
             return
         disk = os.fstatvfs(self._file.fileno())
         free_bytes = disk.f_bavail * disk.f_frsize
         if free_bytes < size_bytes:
-            raise BackupRefused(
+            raise BackupError(
                 f"the backup needs {size_bytes} more bytes, and its disk has {free_bytes} free; "
                 "free some, choose another disk, or write to a pipe"
             )
 
     def begin(self, name: str, fingerprint: bytes, size_bytes: int) -> None:
-        """Begins the entry of a file; a table is named by its fingerprint."""
+        """Start the entry for a file. A table's entry is named after its fingerprint."""
         self._name = name
         self._entry = _TABLES + fingerprint.hex() if fingerprint else _STATE + name
         header = _header(self._entry, size_bytes)
-        # An archive ends at zeros.
-        _put(self._file, bytes(len(header)) if self._lasting else header)
+        # A zeroed header marks the end of a tar archive, hiding the entry until it is complete.
+        _write_all(self._file, bytes(len(header)) if self._resumable else header)
         if self._file.seekable():
-            self._places[self._entry] = self._file.tell(), size_bytes
-        self._sum, self._size_bytes, self.left_bytes = sha256(), size_bytes, size_bytes
+            self._extents[self._entry] = self._file.tell(), size_bytes
+        self._sum, self._size_bytes, self.remaining_bytes = sha256(), size_bytes, size_bytes
 
     def write(self, data: bytes) -> None:
-        """Writes the next bytes of the file; ValueError if it gets more than it has."""
-        if len(data) > self.left_bytes:
+        """Append to the current entry. Raises ValueError if that exceeds its declared size."""
+        if len(data) > self.remaining_bytes:
             raise ValueError(f"{self._name} has more than {self._size_bytes} bytes")
-        _put(self._file, data)
+        _write_all(self._file, data)
         self._sum.update(data)
-        self.left_bytes -= len(data)
+        self.remaining_bytes -= len(data)
 
     def end(self) -> StoredFile:
-        """Ends an entry that has all its bytes."""
-        _put(self._file, _padding(self._size_bytes))
-        if self._lasting:
+        """Finish the current entry, which must be complete."""
+        _write_all(self._file, _padding(self._size_bytes))
+        if self._resumable:
             self._file.flush()
             os.fsync(self._file.fileno())
             end, header = self._file.tell(), _header(self._entry, self._size_bytes)
-            self._file.seek(self._places[self._entry][0] - len(header))
-            _put(self._file, header)
+            self._file.seek(self._extents[self._entry][0] - len(header))
+            _write_all(self._file, header)
             self._file.seek(end)
         digest = self._sums[self._entry] = self._sum.hexdigest()
         return StoredFile(self._name, self._entry, self._size_bytes, digest)
 
     def abandon(self) -> None:
-        """Takes back an entry that lacks bytes, if there is one; in a pipe, fills it up."""
-        if self.left_bytes and self._file.seekable():
-            self._file.seek(self._places.pop(self._entry)[0] - _BLOCK_BYTES)
+        """Discard an incomplete entry, if any: truncate a file, or pad a pipe with zeros."""
+        if self.remaining_bytes and self._file.seekable():
+            self._file.seek(self._extents.pop(self._entry)[0] - _BLOCK_BYTES)
             self._file.truncate()
-        elif self.left_bytes:
-            _write_zeros(self._file, self.left_bytes)
-            _put(self._file, _padding(self._size_bytes))
-        self.left_bytes = 0
+        elif self.remaining_bytes:
+            _write_zeros(self._file, self.remaining_bytes)
+            _write_all(self._file, _padding(self._size_bytes))
+        self.remaining_bytes = 0
 
     def finish(self, manifest: Manifest) -> None:
-        """Writes what the backup is, and the sums of all entries."""
-        self._blank(
-            self._places.keys() - {file.entry for file in manifest.files if not file.backup}
+        """Write the manifest, the checksums and the end of the archive."""
+        self._zero_entries(
+            self._extents.keys() - {file.entry for file in manifest.files if not file.backup}
         )
         document = {"kind": _KIND, "format": FORMAT} | asdict(manifest)
         if not manifest.stale:
-            # Earlier releases reject unknown fields: they can read all but the labelled ones.
+            # Earlier releases reject unknown fields, so they can read all but stale backups.
             del document["stale"]
         text = json.dumps(document, indent=1).encode()
-        self._whole(_MANIFEST, text)
+        self._write_entry(_MANIFEST, text)
         self._sums[_MANIFEST] = sha256(text).hexdigest()
         lines = [_sum_line(entry, digest) for entry, digest in self._sums.items()]
-        self._whole(_SUMS, "\n".join([*lines, ""]).encode())
-        _put(self._file, bytes(2 * _BLOCK_BYTES))
+        self._write_entry(_SUMS, "\n".join([*lines, ""]).encode())
+        _write_all(self._file, bytes(2 * _BLOCK_BYTES))
 
-    def _blank(self, entries: Iterable[str]) -> None:
-        """Overwrites entries that the backup does not need: they may hold what was erased since."""
-        end = self._file.tell() if self._places else 0
+    def _zero_entries(self, entries: Iterable[str]) -> None:
+        """Overwrite unneeded entries with zeros: they may hold values that were erased since."""
+        end = self._file.tell() if self._extents else 0
         for entry in entries:
-            place, size_bytes = self._places[entry]
-            self._file.seek(place)
+            offset, size_bytes = self._extents[entry]
+            self._file.seek(offset)
             _write_zeros(self._file, size_bytes)
             self._sums.pop(entry, None)
-        if self._places:
+        if self._extents:
             self._file.seek(end)
 
-    def _whole(self, entry: str, content: bytes) -> None:
-        _put(self._file, _header(entry, len(content)) + content + _padding(len(content)))
+    def _write_entry(self, entry: str, content: bytes) -> None:
+        _write_all(self._file, _header(entry, len(content)) + content + _padding(len(content)))
 
 
 def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
-    """Goes on with a backup that was broken off; returns the tables that it has.
-
-    Cuts off an entry that is not whole.
-    """
-    writer, tables, end = Writer(file, lasting=True), [], 0
+    """Truncate an interrupted backup after its last complete table; return a writer and tables."""
+    writer, tables, end = Writer(file, resumable=True), [], 0
     try:
         with tarfile.open(fileobj=file, mode="r:") as archive:
             for member in archive:
@@ -200,7 +195,7 @@ def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
                     break
                 tables.append(StoredFile("", member.name, member.size, digest))
                 writer._sums[member.name] = digest
-                writer._places[member.name] = member.offset_data, member.size
+                writer._extents[member.name] = member.offset_data, member.size
                 end = member.offset_data + member.size + len(_padding(member.size))
     except (tarfile.TarError, EOFError):
         pass
@@ -210,10 +205,10 @@ def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
 
 
 class Reader:
-    """A whole backup, with the earlier ones it needs; they lie in the same folder."""
+    """Reads a backup and the earlier backups it depends on, which are in the same directory."""
 
     def __init__(self, path: Path) -> None:
-        """Raises BackupRefused, or OSError."""
+        """Open the backup and read its manifest. Raises BackupError or OSError."""
         self.path = path
         self._archives = {"": _Archive(path)}
         try:
@@ -229,58 +224,58 @@ class Reader:
         for archive in self._archives.values():
             archive.file.close()
 
-    def check_known(self) -> None:
-        """Raises BackupRefused if this release cannot restore what the backup holds."""
+    def check_supported(self) -> None:
+        """Raise BackupError if the backup is too new for this release."""
         manifest = self.manifest
-        for what, held, known in (
-            ("a database of format", manifest.store_format, STORE_FORMAT),
-            ("the history of a cluster with feature level", manifest.level, FEATURE_LEVEL),
+        for name, actual, supported in (
+            ("store format", manifest.store_format, STORE_FORMAT),
+            ("feature level", manifest.level, FEATURE_LEVEL),
         ):
-            if held > known:
-                raise BackupRefused(
-                    f"{self.path} holds {what} {held}, and this program knows {known} at most: it "
-                    "is too old; use the release that wrote the backup, or a later one"
+            if actual > supported:
+                raise BackupError(
+                    f"{self.path} has {name} {actual}, but this release supports at most "
+                    f"{supported}; use the release that wrote the backup, or a later one"
                 )
 
     def find_all(self) -> None:
-        """Raises BackupRefused if an earlier backup that this one needs is missing."""
+        """Raise BackupError if an earlier backup that this one depends on is missing."""
         for file in self.manifest.files:
             self._archive(file.backup).find(file.entry)
 
     def check(self) -> Iterator[int]:
-        """Reads everything that the backup needs; yields how many bytes were read."""
+        """Verify the checksum of every file, yielding the size of each chunk read."""
         for file in self.manifest.files:
             for data in self.read(file):
                 yield len(data)
 
     def read(self, file: StoredFile) -> Iterator[bytes]:
-        """The bytes of a file. Raises BackupRefused at the end if they are not the right ones."""
+        """Yield a file's content. Raises BackupError at the end if the checksum does not match."""
         archive = self._archive(file.backup)
         digest = sha256()
         for data in archive.read(file.entry):
             digest.update(data)
             yield data
         if digest.hexdigest() != file.sha256:
-            raise BackupRefused(
-                f"{archive.path} is damaged: {file.entry} does not match its checksum; {_AGAIN}"
+            raise BackupError(
+                f"{archive.path} is corrupt: {file.entry} does not match its checksum; {_ADVICE}"
             )
 
     def _archive(self, name: str) -> _Archive:
-        """This backup, or an earlier one that it needs."""
+        """Return the earlier backup with this name, or this backup for ""."""
         if name in self._archives:
             return self._archives[name]
         path = self.path.with_name(Path(name).name)
         if not path.exists():
-            raise BackupRefused(
-                f"{self.path} holds only what changed since {name}, and {path} is missing: put it "
-                "there"
+            raise BackupError(
+                f"{self.path} is an incremental backup that requires {name}, but {path} is "
+                "missing; put it there"
             )
         archive = self._archives[name] = _Archive(path)
         return archive
 
 
 class _Archive:
-    """One file with its entries."""
+    """One tar file and the index of its entries."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -290,7 +285,7 @@ class _Archive:
                 self._entries = {member.name: member for member in archive}
         except (tarfile.TarError, EOFError) as error:
             self.file.close()
-            raise BackupRefused(f"{path} is no whole backup: {error}; {_AGAIN}") from None
+            raise BackupError(f"{path} is not a complete backup: {error}; {_ADVICE}") from None
 
     def manifest(self) -> Manifest:
         sums, text = set(self._text(_SUMS).splitlines()), self._text(_MANIFEST)
@@ -299,39 +294,39 @@ class _Archive:
             own = [file for file in manifest.files if not file.backup]
             if sums.issuperset(_sum_line(file.entry, file.sha256) for file in own):
                 return manifest
-        raise BackupRefused(f"{self.path} is damaged: its checksums do not agree; {_AGAIN}")
+        raise BackupError(f"{self.path} is corrupt: its checksums do not match; {_ADVICE}")
 
     def find(self, entry: str) -> tarfile.TarInfo:
         if entry not in self._entries:
-            raise BackupRefused(f"{self.path} lacks {entry}: it is another backup than it was")
+            raise BackupError(f"{self.path} lacks {entry}: it is not the expected base backup")
         return self._entries[entry]
 
     def read(self, entry: str) -> Iterator[bytes]:
-        return _pieces(self.file, self.find(entry))
+        return _read_chunks(self.file, self.find(entry))
 
     def _text(self, entry: str) -> str:
         if entry not in self._entries:
-            raise BackupRefused(
-                f"{self.path} is no whole backup: it was cut short, or something else wrote it; "
-                f"{_AGAIN}"
+            raise BackupError(
+                f"{self.path} is not a complete backup: it is truncated or in another format; "
+                f"{_ADVICE}"
             )
         return b"".join(self.read(entry)).decode(errors="replace")
 
 
 def _manifest_of(path: Path, document: dict[str, Any]) -> Manifest:
-    kind, form = document.pop("kind", None), document.pop("format", None)
-    if kind != _KIND or form != FORMAT:
-        raise BackupRefused(
-            f"{path} has format {form}, and this program reads {FORMAT}: use the release that "
+    kind, version = document.pop("kind", None), document.pop("format", None)
+    if kind != _KIND or version != FORMAT:
+        raise BackupError(
+            f"{path} has format {version}, but this release reads {FORMAT}: use the release that "
             "wrote it, or a later one"
         )
     try:
         files = tuple(StoredFile(**file) for file in document.pop("files"))
         manifest = Manifest(**document, files=files)
     except (KeyError, TypeError) as error:
-        raise BackupRefused(f"{path} does not say what it holds: {error!r}") from None
+        raise BackupError(f"{path} has an invalid manifest: {error!r}") from None
     if any(Path(file.name).name != file.name for file in files):
-        raise BackupRefused(f"{path} names files outside of its database; do not use it")
+        raise BackupError(f"{path} names files outside its database directory; do not use it")
     return manifest
 
 
@@ -341,16 +336,16 @@ def _header(entry: str, size_bytes: int) -> bytes:
     return member.tobuf(tarfile.GNU_FORMAT)
 
 
-def _put(file: IO[bytes], data: bytes) -> None:
-    """Writes all: a file without a buffer may take only a part, where a disk is nearly full."""
-    left = memoryview(data)
-    while left:
-        left = left[file.write(left) :]
+def _write_all(file: IO[bytes], data: bytes) -> None:
+    """Write all of `data`. An unbuffered write can be partial when the disk is nearly full."""
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[file.write(remaining) :]
 
 
 def _write_zeros(file: IO[bytes], count: int) -> None:
     for start in range(0, count, _READ_BYTES):
-        _put(file, bytes(min(_READ_BYTES, count - start)))
+        _write_all(file, bytes(min(_READ_BYTES, count - start)))
 
 
 def _padding(size_bytes: int) -> bytes:
@@ -362,20 +357,20 @@ def _sum_line(entry: str, digest: str) -> str:
 
 
 def _sums_of(file: IO[bytes], member: tarfile.TarInfo) -> tuple[str, str]:
-    """The checksum of an entry, and that of its end: the fingerprint, if it is a table."""
+    """Return the SHA-256 of an entry and that of its tail, which is a table's fingerprint."""
     digest, tail = sha256(), b""
-    for data in _pieces(file, member):
+    for data in _read_chunks(file, member):
         digest.update(data)
         tail = (tail + data)[-FINGERPRINTED_BYTES:]
     return digest.hexdigest(), sha256(tail).hexdigest()
 
 
-def _pieces(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
-    place, end = member.offset_data, member.offset_data + member.size
-    while place < end:
-        file.seek(place)
-        data = file.read(min(_READ_BYTES, end - place))
+def _read_chunks(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
+    offset, end = member.offset_data, member.offset_data + member.size
+    while offset < end:
+        file.seek(offset)
+        data = file.read(min(_READ_BYTES, end - offset))
         if not data:
             raise EOFError(f"{member.name} is cut short")
         yield data
-        place += len(data)
+        offset += len(data)

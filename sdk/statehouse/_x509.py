@@ -1,23 +1,23 @@
-"""Makes the certificates by which nodes and users prove who they are.
+"""Create and parse the X.509 certificates used for mutual TLS. Requires `cryptography`.
 
-One authority signs all of a cluster. Its key stays with the operator, on no node. A certificate
-names its owner by a URI: statehouse://node/NAME or statehouse://user/NAME.
+One CA signs all certificates of a cluster; its key stays with the operator. A certificate names its
+owner in a URI subject alternative name: statehouse://node/NAME or statehouse://user/NAME.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from datetime import datetime
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-    from cryptography import x509
-
-OWNER: Final = "statehouse://"
-AUTHORITY_DAYS: Final = 3650
+OWNER_URI_PREFIX: Final = "statehouse://"
+CA_DAYS: Final = 3650
 _CLOCK_SKEW: Final = timedelta(days=1)
 
 
@@ -28,156 +28,145 @@ class KeyPair(NamedTuple):
     key: bytes
 
 
-def make_authority(now: datetime) -> KeyPair:
-    """A new authority, valid for ten years, with a name of its own."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric import ec
+def create_ca(now: datetime) -> KeyPair:
+    """Create a self-signed CA with a unique name, valid for ten years."""
 
     key = ec.generate_private_key(ec.SECP256R1())
-    mark = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
-    name = _name(f"Statehouse authority {mark}")
-    # One more may stand between it and a node: the authority that follows it.
-    builder = _authority(name, name, key.public_key(), now, path_length=1)
-    return _signed(builder, key, key)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
+    name = _name(f"Statehouse authority {key_id}")
+    # Allow one intermediate: the cross-signed successor during a CA rotation.
+    builder = _ca_builder(name, name, key.public_key(), now, path_length=1)
+    return _sign_pair(builder, key, key)
 
 
-def vouch(authority: KeyPair, successor: bytes, now: datetime) -> bytes:
-    """A certificate by which whoever trusts this authority trusts its successor, too."""
-    from cryptography import x509
+def cross_sign(ca: KeyPair, successor: bytes, now: datetime) -> bytes:
+    """Cross-sign `successor`, so that peers that trust only `ca` also trust it."""
 
-    issuer, issuer_key = _loaded(authority)
-    later = x509.load_pem_x509_certificate(successor)
-    builder = _authority(later.subject, issuer.subject, later.public_key(), now, path_length=0)
-    return _pem(builder.add_extension(_issued_by(issuer), critical=False), issuer_key)
+    issuer, issuer_key = _load(ca)
+    successor_certificate = x509.load_pem_x509_certificate(successor)
+    builder = _ca_builder(
+        successor_certificate.subject,
+        issuer.subject,
+        successor_certificate.public_key(),
+        now,
+        path_length=0,
+    )
+    return _sign(builder.add_extension(_authority_key_id(issuer), critical=False), issuer_key)
 
 
-def make_certificate(
-    authority: KeyPair,
+def issue_certificate(
+    ca: KeyPair,
     owner: str,
     hosts: Sequence[str],
     now: datetime,
     days: int,
     key: Any = None,
 ) -> KeyPair:
-    """A certificate for "node/NAME" or "user/NAME"; a node's names the hosts it is reached at.
+    """Issue a certificate for `owner`, which is "node/NAME" or "user/NAME".
 
-    It ends with its authority at the latest, so who counts its days is warned of that end, too.
-    key: the private key; without it a new one is made.
+    It expires no later than the CA, so monitoring its expiry also covers the CA's. With `hosts`, it
+    is also a server certificate. A new private key is generated unless `key` is given.
     """
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    issuer, issuer_key = _loaded(authority)
+    issuer, issuer_key = _load(ca)
     key = key or ec.generate_private_key(ec.SECP256R1())
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if hosts:
-        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
-    names = [x509.UniformResourceIdentifier(OWNER + owner), *_hosts(hosts)]
-    end = min(now + timedelta(days=days), issuer.not_valid_after_utc)
+        usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+    names = [x509.UniformResourceIdentifier(OWNER_URI_PREFIX + owner), *_general_names(hosts)]
+    expires_at = min(now + timedelta(days=days), issuer.not_valid_after_utc)
     builder = (
-        _builder(_name(owner), issuer.subject, key.public_key(), now, end)
+        _builder(_name(owner), issuer.subject, key.public_key(), now, expires_at)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(_issued_by(issuer), critical=False)
+        .add_extension(_authority_key_id(issuer), critical=False)
     )
-    return _signed(builder, key, issuer_key)
+    return _sign_pair(builder, key, issuer_key)
 
 
 def split(certificates: bytes) -> list[bytes]:
-    """The single certificates of a file."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding
+    """Split a PEM bundle into single certificates."""
 
-    found = x509.load_pem_x509_certificates(certificates)
-    return [certificate.public_bytes(Encoding.PEM) for certificate in found]
+    parsed = x509.load_pem_x509_certificates(certificates)
+    return [certificate.public_bytes(serialization.Encoding.PEM) for certificate in parsed]
 
 
-def fits(pair: KeyPair) -> bool:
-    """Whether the key is that of the certificate."""
-    certificate, key = _loaded(pair)
+def key_matches(pair: KeyPair) -> bool:
+    """Return whether the private key belongs to the certificate."""
+    certificate, key = _load(pair)
     return bool(certificate.public_key() == key.public_key())
 
 
-def name_of(certificate: bytes) -> str:
-    """The common name of its owner."""
-    from cryptography import x509
+def common_name(certificate: bytes) -> str:
+    """Return the subject's common name."""
 
     subject = x509.load_pem_x509_certificate(certificate).subject
     return str(subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
 
 
-def end_of(certificate: bytes) -> datetime:
-    """When it ends."""
-    from cryptography import x509
+def not_after(certificate: bytes) -> datetime:
+    """Return the expiry time."""
 
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc
 
 
-def serial_of(certificate: bytes) -> str:
-    """The number of a certificate, in hexadecimal digits without zeros before."""
-    from cryptography import x509
+def serial(certificate: bytes) -> str:
+    """Return the serial number in hexadecimal, without leading zeros."""
 
     return f"{x509.load_pem_x509_certificate(certificate).serial_number:x}"
 
 
-def owner_serial_of(file: bytes) -> str:
-    """The number of the one certificate in a file that is a node's or a user's.
+def leaf_serial(file: bytes) -> str:
+    """Return the serial number of the first non-CA certificate, or raise ValueError."""
+    return f"{_leaf(file).serial_number:x}"
 
-    Credentials hold their authority's, too. Raises ValueError if there is no other.
+
+def leaf_owner_and_not_before(file: bytes) -> tuple[str, datetime]:
+    """Return the owner and the start of validity of the first non-CA certificate.
+
+    The owner is "user/NAME" or "node/NAME", or empty if the certificate uses another naming scheme.
+    Raises ValueError if there is no such certificate.
     """
-    return f"{_owned(file).serial_number:x}"
 
-
-def owner_and_begin_of(file: bytes) -> tuple[str, datetime]:
-    """Whose that certificate is, as "user/NAME" or "node/NAME", and since when it is valid.
-
-    The owner is empty if it has a name of another kind. Raises ValueError as `owner_serial_of`.
-    """
-    from cryptography import x509
-
-    certificate = _owned(file)
+    certificate = _leaf(file)
     owners = [
-        name.removeprefix(OWNER)
+        name.removeprefix(OWNER_URI_PREFIX)
         for extension in certificate.extensions
         if isinstance(extension.value, x509.SubjectAlternativeName)
         for name in extension.value.get_values_for_type(x509.UniformResourceIdentifier)
-        if name.startswith(OWNER)
+        if name.startswith(OWNER_URI_PREFIX)
     ]
-    begin = certificate.not_valid_before_utc
-    return (owners[0] if len(owners) == 1 else ""), begin
+    not_before = certificate.not_valid_before_utc
+    return (owners[0] if len(owners) == 1 else ""), not_before
 
 
-def names_of(certificate: bytes) -> list[tuple[str, str]]:
-    """The names of its owner, each with its kind: URI, DNS or CN, the common name."""
-    from cryptography import x509
+def subject_names(certificate: bytes) -> list[tuple[str, str]]:
+    """Return the subject's names as (kind, name), where kind is URI, DNS or CN."""
 
     loaded = x509.load_pem_x509_certificate(certificate)
     common = loaded.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    found = [("CN", str(name.value)) for name in common]
+    parsed = [("CN", str(name.value)) for name in common]
     for extension in loaded.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
             uris = extension.value.get_values_for_type(x509.UniformResourceIdentifier)
             hosts = extension.value.get_values_for_type(x509.DNSName)
-            found += [*(("URI", uri) for uri in uris), *(("DNS", host) for host in hosts)]
-    return found
+            parsed += [*(("URI", uri) for uri in uris), *(("DNS", host) for host in hosts)]
+    return parsed
 
 
-def _owned(file: bytes) -> x509.Certificate:
-    from cryptography import x509
+def _leaf(file: bytes) -> x509.Certificate:
 
     for certificate in x509.load_pem_x509_certificates(file):
         values = [extension.value for extension in certificate.extensions]
         if not any(isinstance(value, x509.BasicConstraints) and value.ca for value in values):
             return certificate
-    raise ValueError("only an authority's certificate is there")
+    raise ValueError("the file contains only CA certificates")
 
 
-def hosts_of(certificate: bytes) -> list[str]:
-    """The hosts that a certificate names."""
-    from cryptography import x509
+def subject_hosts(certificate: bytes) -> list[str]:
+    """Return the DNS names and IP addresses in the certificate."""
 
     loaded = x509.load_pem_x509_certificate(certificate)
     names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -185,8 +174,7 @@ def hosts_of(certificate: bytes) -> list[str]:
     return [*names.get_values_for_type(x509.DNSName), *addresses]
 
 
-def _hosts(hosts: Iterable[str]) -> Iterable[x509.GeneralName]:
-    from cryptography import x509
+def _general_names(hosts: Iterable[str]) -> Iterable[x509.GeneralName]:
 
     for host in hosts:
         try:
@@ -195,44 +183,37 @@ def _hosts(hosts: Iterable[str]) -> Iterable[x509.GeneralName]:
             yield x509.DNSName(host)
 
 
-def _loaded(pair: KeyPair) -> tuple[x509.Certificate, Any]:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import serialization
+def _load(pair: KeyPair) -> tuple[x509.Certificate, Any]:
 
     key = serialization.load_pem_private_key(pair.key, None)
     return x509.load_pem_x509_certificate(pair.certificate), key
 
 
 def _name(text: str) -> x509.Name:
-    from cryptography import x509
-    from cryptography.x509.oid import NameOID
 
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _authority(
+def _ca_builder(
     subject: x509.Name, issuer: x509.Name, key: Any, now: datetime, *, path_length: int
 ) -> x509.CertificateBuilder:
-    from cryptography import x509
 
     return (
-        _builder(subject, issuer, key, now, now + timedelta(days=AUTHORITY_DAYS))
+        _builder(subject, issuer, key, now, now + timedelta(days=CA_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
     )
 
 
-def _issued_by(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
-    from cryptography import x509
+def _authority_key_id(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
 
     key: Any = issuer.public_key()
     return x509.AuthorityKeyIdentifier.from_issuer_public_key(key)
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: Any, now: datetime, end: datetime
+    subject: x509.Name, issuer: x509.Name, key: Any, now: datetime, expires_at: datetime
 ) -> x509.CertificateBuilder:
-    from cryptography import x509
 
     return (
         x509.CertificateBuilder()
@@ -241,13 +222,12 @@ def _builder(
         .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _CLOCK_SKEW)
-        .not_valid_after(end)
+        .not_valid_after(expires_at)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
 def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    from cryptography import x509
 
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
@@ -262,18 +242,16 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _signed(builder: x509.CertificateBuilder, key: Any, issuer_key: Any) -> KeyPair:
-    from cryptography.hazmat.primitives import serialization
+def _sign_pair(builder: x509.CertificateBuilder, key: Any, issuer_key: Any) -> KeyPair:
 
     private = key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    return KeyPair(_pem(builder, issuer_key), private)
+    return KeyPair(_sign(builder, issuer_key), private)
 
 
-def _pem(builder: x509.CertificateBuilder, issuer_key: Any) -> bytes:
-    from cryptography.hazmat.primitives import hashes, serialization
+def _sign(builder: x509.CertificateBuilder, issuer_key: Any) -> bytes:
 
     return builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

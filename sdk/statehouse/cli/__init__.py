@@ -1,5 +1,4 @@
-"""`statehousectl`: reads, writes, replays and administers a cluster through the SDK alone.
+"""`statehousectl`, the command-line client. It uses only the SDK.
 
-Nothing here is imported by the SDK. Commands import the client when they run, so that help and
-usage errors come at once.
+The gRPC client is imported when a command first needs it, so help and usage errors are fast.
 """

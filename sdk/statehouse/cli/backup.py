@@ -1,29 +1,60 @@
-"""`backup`: writes all commits of a running cluster to a file or a pipe, and checks such files."""
+"""The `backup` commands: write a backup of a running cluster to a file or pipe, and verify one.
+
+A backup consists of immutable tables. An interrupted backup therefore resumes with the tables it
+already has, from another node if necessary, and an incremental backup omits those of its base.
+
+A node cannot know that it is up to date, because it may be partitioned from its peers. A backup
+therefore starts with a linearizable read of the last commit and accepts only a copy that has it.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Final
 
 import click
 
-from statehouse import _backup_format as backup_file
-from statehouse._backup_format import STALE, BackupRefused, Manifest, Reader, Writer
+from statehouse._backup_format import (
+    STALE,
+    BackupError,
+    Manifest,
+    Reader,
+    StoredFile,
+    Writer,
+    resume,
+)
 from statehouse._durability import sync_directory
 from statehouse.cli import output
-from statehouse.cli.copying import Copying, progress
 from statehouse.cli.settings import Settings, command, existing_file
+from statehouse.errors import (
+    InvalidRequestError,
+    ProtocolError,
+    StatehouseError,
+    UnavailableError,
+)
+from statehouse.models.cluster import NodeStatus, StateCopy, StateFile
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from statehouse._sync.client import Statehouse
 
 
-class _Group(click.Group):
-    """Takes what names no command for the file to write."""
+_MIB: Final = 1024 * 1024
+_RETRY_DELAY_S: Final = 0.5
+_REDRAW_S: Final = 0.2
+_CATCH_UP_S: Final = 2.0
+"""How long to wait for the preferred node to apply the last commit before using another."""
+_POLL_S: Final = 0.05
+
+
+class _BackupGroup(click.Group):
+    """Treats `backup FILE` as `backup create FILE`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and args[0] not in {*self.commands, *self.get_help_option_names(ctx)}:
@@ -31,110 +62,113 @@ class _Group(click.Group):
         return super().parse_args(ctx, args)
 
 
-@click.group(cls=_Group, subcommand_metavar="FILE | verify FILE")
+@click.group(cls=_BackupGroup, subcommand_metavar="FILE | verify FILE")
 def backup() -> None:
-    """Write all commits of the cluster to FILE, or check it.
+    """Back up the cluster to FILE, or verify a backup.
 
-    `backup create --help` shows the options of the first.
+    `backup FILE` is short for `backup create FILE`; see `backup create --help` for its options.
     """
 
 
-@command(group=backup, scope=False)
+@command(group=backup, namespaced=False)
 @click.argument("target", metavar="FILE")
 @click.option(
     "--since",
     type=existing_file,
-    help="An earlier backup in the same folder: leave out what it holds.",
+    help="Make an incremental backup based on this one, which must be in the same directory.",
 )
-@click.option("--node", default="", help="The member to copy from; by default a follower.")
+@click.option("--node", default="", help="Member to copy from. Defaults to a follower.")
 @click.option(
     "--stale",
     is_flag=True,
-    help="Work without a quorum. The backup may lack acknowledged commits, and is labelled so.",
+    help="Do not require a quorum. The backup may lack acknowledged commits and is labelled stale.",
 )
 def create(settings: Settings, target: str, since: Path | None, node: str, stale: bool) -> None:
-    """Write a backup to FILE, or to standard output for "-".
+    """Write a backup to FILE, or to stdout if FILE is "-".
 
-    It contains every commit acknowledged before the command began, or the command fails. FILE
-    appears when it is whole. If the command is broken off, give it again: it goes on.
+    The backup contains every commit acknowledged before the command started, or the command fails.
+    FILE appears only when it is complete. If interrupted, run the command again to resume.
     """
     if target == "-" and sys.stdout.isatty():
-        raise click.UsageError("standard output is a terminal: give a file, or redirect it")
+        raise click.UsageError("standard output is a terminal; redirect it or pass a file name")
     if target != "-" and Path(target).is_dir():
-        raise click.UsageError(f"{target} is a folder: name a new file in it")
+        raise click.UsageError(f"{target} is a directory; pass the name of a new file")
     if target != "-" and Path(target).exists():
         raise click.ClickException(
             f"{target} exists, and later backups may need it: choose another name, or delete it"
         )
     try:
-        earlier = None if since is None else _earlier(since, target)
-        copying = Copying(settings.client, settings.timeout_s, node, earlier, stale=stale)
-        manifest = _write_output(copying) if target == "-" else _write_file(copying, Path(target))
-    except BackupRefused as error:
+        base = None if since is None else _load_base(since, target)
+        job = BackupJob(settings.client, settings.timeout_s, node, base, stale=stale)
+        manifest = _write_stdout(job) if target == "-" else _write_file(job, Path(target))
+    except BackupError as error:
         raise click.ClickException(str(error)) from None
     if target == "-":
-        output.note(_described(manifest))
+        output.note(_describe(manifest))
         _warn_if_stale("the backup", manifest)
     else:
         _show(settings, Path(target), manifest)
 
 
-@command(group=backup, scope=False)
+@command(group=backup, namespaced=False)
 @click.argument("file", type=existing_file)
 def verify(settings: Settings, file: Path) -> None:
-    """Check every byte of the backup FILE. Earlier ones that it needs, too; asks no cluster."""
+    """Verify the checksums of FILE and of the backups it depends on.
+
+    Does not contact the cluster.
+    """
     try:
         with Reader(file) as reader:
-            reader.check_known()
+            reader.check_supported()
             _check(reader, "checking")
-    except BackupRefused as error:
+    except BackupError as error:
         raise click.ClickException(str(error)) from None
     _show(settings, file, reader.manifest)
 
 
 def _check(reader: Reader, text: str) -> None:
-    """Reads every byte that a backup needs; raises BackupRefused for a wrong one."""
+    """Read all data that a backup needs. Raises BackupError on a checksum mismatch."""
     reader.find_all()
-    with progress(text, sum(file.size_bytes for file in reader.manifest.files)) as add:
+    with progress(text, sum(file.size_bytes for file in reader.manifest.files)) as advance:
         for size_bytes in reader.check():
-            add(size_bytes)
+            advance(size_bytes)
 
 
-def _earlier(since: Path, target: str) -> tuple[Path, Manifest]:
+def _load_base(since: Path, target: str) -> tuple[Path, Manifest]:
     if target != "-" and Path(target).resolve().parent != since.resolve().parent:
-        raise click.UsageError(f"{target} will need {since}: write it to the same folder")
+        raise click.UsageError(f"{target} will depend on {since}; write it to the same directory")
     with Reader(since) as reader:
         # Corruption there would be inherited by every later backup.
         _check(reader, f"checking {since}")
         return since, reader.manifest
 
 
-def _write_output(copying: Copying) -> Manifest:
+def _write_stdout(job: BackupJob) -> Manifest:
     try:
-        manifest = copying.run(Writer(sys.stdout.buffer), [])
+        manifest = job.run(Writer(sys.stdout.buffer), [])
         output.sync_stdout()
     except OSError as error:
-        output.note(f"the backup is not whole, its output broke off: {error.strerror}")
+        output.note(f"the backup is incomplete: cannot write to stdout: {error.strerror}")
         raise
     return manifest
 
 
-def _write_file(copying: Copying, target: Path) -> Manifest:
+def _write_file(job: BackupJob, target: Path) -> Manifest:
     part = target.with_name(f"{target.name}.part")
     try:
-        # Unbuffered: what a full disk did not take must not come back when the file is closed.
+        # Unbuffered, so that close() does not retry a write that failed on a full disk.
         with (
             open(os.open(part, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0) as file,
             _locked(file, part, target),
         ):
-            writer, tables = backup_file.resume(file)
-            manifest = copying.run(writer, tables)
+            writer, tables = resume(file)
+            manifest = job.run(writer, tables)
             os.fsync(file.fileno())
             part.replace(target)
     except OSError as error:
         raise click.ClickException(
-            f"{part} cannot be written: {error.strerror}; mend that and give the command again, "
-            "and it goes on, or delete the file"
+            f"cannot write {part}: {error.strerror}; fix the problem and run the command again to "
+            "resume, or delete the file"
         ) from None
     sync_directory(target.parent)
     return manifest
@@ -142,17 +176,17 @@ def _write_file(copying: Copying, target: Path) -> Manifest:
 
 @contextmanager
 def _locked(file: IO[bytes], part: Path, target: Path) -> Iterator[None]:
-    """Refuses to write beside another process; leaves no part that holds nothing."""
-    import fcntl  # Windows lacks it, and the help page loads this module
+    """Lock the partial file against other processes; on failure, delete it if it is empty."""
+    import fcntl  # unavailable on Windows, where `--help` must still import this module
 
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise click.ClickException(f"another process writes {part}: wait for it") from None
+        raise click.ClickException(f"another process is writing {part}; wait for it") from None
     if target.exists():
-        raise click.ClickException(f"another process has written {target}: check it")
+        raise click.ClickException(f"another process has written {target}; verify it")
     if not os.fstat(file.fileno()).st_nlink:
-        raise click.ClickException(f"another process gave up on {target}: give the command again")
+        raise click.ClickException(f"another process abandoned {target}; run the command again")
     try:
         yield
     except BaseException:
@@ -162,18 +196,18 @@ def _locked(file: IO[bytes], part: Path, target: Path) -> Iterator[None]:
 
 
 def _show(settings: Settings, file: Path, manifest: Manifest) -> None:
-    facts = {
+    document = {
         "file": str(file),
         "cluster_id": manifest.cluster_id,
         "node_name": manifest.node_name,
         "commit_ts": manifest.commit_ts,
-        "committed_at": _moment(manifest),
+        "committed_at": _committed_at(manifest),
         "since_commit_ts": manifest.since_commit_ts,
-        "needs": _needed(manifest),
+        "needs": _dependencies(manifest),
         "stale": manifest.stale,
     }
-    verdict = "is intact but stale" if manifest.stale else "is whole"
-    settings.show(facts, f"{file} {verdict}: {_described(manifest)}")
+    verdict = "is intact but stale" if manifest.stale else "is intact"
+    settings.show(document, f"{file} {verdict}: {_describe(manifest)}")
     _warn_if_stale(str(file), manifest)
 
 
@@ -182,21 +216,230 @@ def _warn_if_stale(name: str, manifest: Manifest) -> None:
         output.note(f"Warning: {name} is {STALE}")
 
 
-def _described(manifest: Manifest) -> str:
+def _describe(manifest: Manifest) -> str:
     if not manifest.commit_ts:
         return f"cluster {manifest.cluster_id} has no commits yet"
     commits = f"commits 1 to {manifest.commit_ts} of cluster {manifest.cluster_id}"
-    needed = _needed(manifest)
-    more = f"; it needs {', '.join(needed)} beside it" if needed else ""
-    return f"{commits}, the last of {_moment(manifest)}{more}"
+    dependencies = _dependencies(manifest)
+    requires = f"; requires {', '.join(dependencies)} in the same directory" if dependencies else ""
+    return f"{commits}, last commit at {_committed_at(manifest)}{requires}"
 
 
-def _needed(manifest: Manifest) -> list[str]:
+def _dependencies(manifest: Manifest) -> list[str]:
     return sorted({file.backup for file in manifest.files} - {""})
 
 
-def _moment(manifest: Manifest) -> str | None:
+def _committed_at(manifest: Manifest) -> str | None:
     if not manifest.commit_ts:
         return None
-    moment = datetime.fromtimestamp(manifest.committed_at_us / 1e6, UTC)
-    return moment.isoformat(timespec="milliseconds")
+    timestamp = datetime.fromtimestamp(manifest.committed_at_us / 1e6, UTC)
+    return timestamp.isoformat(timespec="milliseconds")
+
+
+class BackupJob:
+    """Copies one node's state into a backup, retrying after interruptions.
+
+    Args:
+        client: Client of the cluster.
+        timeout_s: Give up after this many seconds without receiving a new table.
+        node: Member to copy from. If empty, a follower is preferred.
+        base: Path and manifest of an earlier backup whose tables are omitted.
+        stale: Copy the most up-to-date node that responds, without a quorum, and label the backup.
+    """
+
+    def __init__(
+        self,
+        client: Statehouse,
+        timeout_s: float,
+        node: str,
+        base: tuple[Path, Manifest] | None,
+        *,
+        stale: bool = False,
+    ) -> None:
+        self._stale = stale
+        self._required_ts = 0
+        """The last commit that was acknowledged before the backup began."""
+        self._client = client
+        self._timeout_s = timeout_s
+        self._node = node
+        self._node_uuid = ""
+        """The node that the tables we already have came from. Other nodes have different tables."""
+        self._base: Manifest | None = None
+        self._tables: dict[bytes, StoredFile] = {}
+        """The tables we already have, by fingerprint."""
+        if base is not None:
+            path, manifest = base
+            self._base, self._node_uuid = manifest, manifest.node_uuid
+            self._add_tables(
+                replace(file, backup=file.backup or path.name) for file in manifest.files
+            )
+
+    def run(self, writer: Writer, tables: Iterable[StoredFile]) -> Manifest:
+        """Write a complete backup. `tables` are those that the file already contains."""
+        self._add_tables(tables)
+        if not self._stale:
+            self._required_ts = self._last_acknowledged()
+        progressed_at_s = time.monotonic()
+        last_error = ""
+        while True:
+            count = len(self._tables)
+            try:
+                manifest = self._attempt(writer)
+                writer.finish(manifest)
+                return manifest
+            except UnavailableError as error:
+                writer.abandon()
+                if len(self._tables) > count:
+                    progressed_at_s = time.monotonic()
+                if time.monotonic() > progressed_at_s + self._timeout_s:
+                    raise
+                if str(error) != last_error:
+                    last_error = str(error)
+                    output.note(f"the copy was interrupted, retrying: {last_error}")
+                time.sleep(_RETRY_DELAY_S)
+
+    def _last_acknowledged(self) -> int:
+        try:
+            return self._client.head().commit_ts
+        except UnavailableError as error:
+            raise BackupError(
+                f"no backup was written, because no leader confirmed the last commit: {error}. If "
+                "the cluster has lost its quorum, --stale saves what a node has, labelled as stale"
+            ) from None
+
+    def _add_tables(self, tables: Iterable[StoredFile]) -> None:
+        self._tables |= {table.fingerprint: table for table in tables if table.fingerprint}
+
+    def _attempt(self, writer: Writer) -> Manifest:
+        node = self._choose_node()
+        parts = iter(self._client.cluster.stream_backup(node.address, tuple(self._tables)))
+        copy = next(parts, None)
+        if not isinstance(copy, StateCopy):
+            raise ProtocolError(f"{node.name} sent no backup header")
+        if copy.commit_ts < self._required_ts:
+            raise self._lag_error(copy.node_name, copy.commit_ts)
+        since, self._node_uuid = self._since(copy), copy.node_uuid
+        missing = [file for file in copy.files if file.fingerprint not in self._tables]
+        writer.check_free_space(sum(file.size_bytes for file in missing))
+        text = f"copying commits 1 to {copy.commit_ts} from {copy.node_name}"
+        with progress(text, sum(file.size_bytes for file in missing)) as advance:
+            received = {file.name: self._receive(writer, file, parts, advance) for file in missing}
+        files = [received.get(file.name) or self._tables[file.fingerprint] for file in copy.files]
+        return Manifest(
+            cluster_id=copy.cluster_id,
+            node_name=copy.node_name,
+            node_uuid=copy.node_uuid,
+            commit_ts=copy.commit_ts,
+            committed_at_us=copy.committed_at_us,
+            chain_head=copy.chain_head.hex(),
+            store_format=copy.store_format,
+            level=copy.level,
+            since_commit_ts=since,
+            stale=self._stale,
+            files=tuple(
+                replace(stored, name=file.name)
+                for stored, file in zip(files, copy.files, strict=True)
+            ),
+        )
+
+    def _since(self, copy: StateCopy) -> int:
+        """Return the last commit of the base backup, or 0 if there is none."""
+        base = self._base
+        if base is None:
+            return 0
+        if base.cluster_id != copy.cluster_id:
+            raise BackupError(
+                f"the base backup is of cluster {base.cluster_id}, but this is cluster "
+                f"{copy.cluster_id}; omit --since"
+            )
+        if base.commit_ts > copy.commit_ts:
+            raise UnavailableError(
+                f"{copy.node_name} has {copy.commit_ts} commits, fewer than the base backup"
+            )
+        return base.commit_ts
+
+    def _receive(
+        self,
+        writer: Writer,
+        file: StateFile,
+        parts: Iterator[object],
+        advance: Callable[[int], None],
+    ) -> StoredFile:
+        writer.begin(file.name, file.fingerprint, file.size_bytes)
+        while writer.remaining_bytes:
+            data = next(parts, None)
+            if data is None:
+                raise UnavailableError("the node ended the copy early")
+            if not isinstance(data, bytes) or len(data) > writer.remaining_bytes:
+                raise ProtocolError(f"the node sent more than the announced size of {file.name}")
+            writer.write(data)
+            advance(len(data))
+        stored = writer.end()
+        self._add_tables([stored])
+        return stored
+
+    def _choose_node(self) -> NodeStatus:
+        """Pick an up-to-date node, preferring the source of our tables, then a follower."""
+        nodes = self._serving_nodes()
+        newest = max(nodes, key=lambda node: (node.commit_ts, self._preference(node)))
+        if self._stale:
+            return newest
+        # A healthy follower applies a commit shortly after the leader does.
+        preferred = max(nodes, key=self._preference)
+        deadline_s = time.monotonic() + _CATCH_UP_S
+        while preferred.commit_ts < self._required_ts and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+            preferred = self._client.cluster.status(preferred.address)
+        current = [node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts]
+        if not current:
+            raise self._lag_error(newest.name, newest.commit_ts)
+        return max(current, key=self._preference)
+
+    def _preference(self, node: NodeStatus) -> tuple[bool, bool, bool]:
+        return node.node_uuid == self._node_uuid, node.role != "leader", bool(node.leader_name)
+
+    def _serving_nodes(self) -> list[NodeStatus]:
+        """Return the members that can be copied. Raises UnavailableError if there are none."""
+        status = self._client.cluster.status()
+        if self._node and self._node not in {member.name for member in status.members}:
+            names = ", ".join(member.name for member in status.members)
+            raise InvalidRequestError(
+                f"{self._node} is not a member; set --node to one of {names}, or omit it"
+            )
+        nodes, reason = [], "none is serving"
+        for member in status.members:
+            if self._node in ("", member.name):
+                try:
+                    node = self._client.cluster.status(member.client_address)
+                except StatehouseError as error:
+                    reason = str(error)
+                    continue
+                if node.lifecycle == "serving" and node.cluster_id == status.cluster_id:
+                    nodes.append(node)
+        if not nodes:
+            raise UnavailableError(f"no node can be copied: {reason}")
+        return nodes
+
+    def _lag_error(self, name: str, commit_ts: int) -> UnavailableError:
+        return UnavailableError(
+            f"{name} has only {commit_ts} of the {self._required_ts} commits that were "
+            "acknowledged before the backup began; copy a node that is up to date"
+        )
+
+
+@contextmanager
+def progress(text: str, total_bytes: int) -> Iterator[Callable[[int], None]]:
+    """Yield a function that adds completed bytes to a progress display on stderr."""
+    if not sys.stderr.isatty():
+        output.note(f"{text}: {total_bytes / _MIB:.1f} MiB")
+    done_bytes, drawn_at_s = 0, 0.0
+    with output.live_line() as show:
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes, drawn_at_s
+            done_bytes += size_bytes
+            if time.monotonic() > drawn_at_s + _REDRAW_S or done_bytes == total_bytes:
+                drawn_at_s = time.monotonic()
+                show(f"{text}: {done_bytes / _MIB:.1f} of {total_bytes / _MIB:.1f} MiB")
+
+        yield advance

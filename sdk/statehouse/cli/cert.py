@@ -1,9 +1,10 @@
-"""`secure`: make the certificates of a cluster, its nodes and its users."""
+"""The `cert` commands: issue, renew and revoke TLS certificates."""
 
 from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,187 +12,281 @@ from typing import TYPE_CHECKING
 
 import click
 
-from statehouse._ca import FIRST_ADMIN, Authority, AuthorityRefused
+from statehouse._extras import MissingDependencyError, requires_extra
 from statehouse.cli import output
+from statehouse.cli.auth import unrevoked_token_hint
+from statehouse.cli.settings import Settings, command, reason_option
 from statehouse.errors import StatehouseError
+from statehouse.models.cluster import Member
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
+    from statehouse._ca import CertificateAuthority
     from statehouse._sync.client import Statehouse
-    from statehouse.models.cluster import Member
 
-_LOADING_S = 3.0
-"""Nodes look once a second whether they have new certificates."""
+
+_RELOAD_TIMEOUT_S = 3.0
+"""How long to wait for nodes to reload their certificates; they check once a second."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
-folder_option = click.option(
-    "--folder",
+directory_option = click.option(
+    "--certs-dir",
+    "directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("secure"),
     show_default=True,
-    help="Where the authority of the cluster is.",
+    help="Directory that holds the CA and the certificates it has issued.",
 )
 days_option = click.option(
     "--days",
     type=click.IntRange(1, 3650),
     default=365,
     show_default=True,
-    help="How long it counts.",
+    help="Validity period of new certificates.",
 )
 
 
 @click.group()
-def secure() -> None:
-    """Make certificates, by which nodes and users are known.
+def cert() -> None:
+    """Manage the CA and certificates for mutual TLS.
 
-    The folder holds the key of the cluster's authority, ca.key. Whoever has it can make nodes and
-    users: keep it away from the nodes.
+    The certificate directory holds the CA's private key, ca.key. Anyone with that key can issue
+    node and user certificates, so do not copy it to the nodes.
     """
-    try:
-        import cryptography  # noqa: F401  # a client alone does without it
-    except ImportError:
-        raise click.ClickException(
-            "certificates are made with another package: pip install cryptography"
-        ) from None
 
 
-@secure.command()
+@cert.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NAME=HOST[,HOST]...")
-@click.option("--port", type=click.IntRange(1, 65535), default=50051, help="Where clients connect.")
-@folder_option
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65535),
+    default=50051,
+    show_default=True,
+    help="Client port to write into credentials files.",
+)
+@directory_option
 @days_option
-def init(nodes: tuple[str, ...], port: int, folder: Path, days: int) -> None:
-    """Make an authority, and files for each node and the user admin.
+def init(nodes: tuple[str, ...], port: int, directory: Path, days: int) -> None:
+    """Create a CA, node certificates and admin credentials.
 
-    HOST is what clients connect to: an address or a name; several if there are.
+    HOST is an IP address or DNS name that clients use to reach the node.
     """
-    hosts = dict(map(_node, nodes))
+    hosts = dict(map(_parse_node, nodes))
     if len(hosts) < len(nodes):
-        raise click.UsageError("a node is there twice; if it has several hosts: NAME=HOST,HOST")
-    with _refusals(f"; to add a node: statehousectl secure node {nodes[0]}"):
-        Authority.create(folder, hosts, port, _now(), days)
+        raise click.UsageError("duplicate node name; for several hosts use NAME=HOST,HOST")
+    with _ca_errors(f"; to add a node: statehousectl cert node {nodes[0]}"):
+        from statehouse._ca import CertificateAuthority
+
+        CertificateAuthority.create(directory, hosts, port, _now(), days)
     first = next(iter(hosts))
     output.line(
-        f"Copy each node's folder to its machine, for example {folder / first}, and start it with\n"
-        f"  statehoused --secure {first} ...\n"
-        f"Clients need one file:\n  export STATEHOUSE_CREDENTIALS={folder / 'admin.toml'}\n"
-        f"Keep {folder / 'ca.key'} away from the nodes."
+        f"Copy each node's directory to its host, for example {directory / first}, and run\n"
+        f"  statehoused --certs-dir {first} ...\n"
+        f"Clients need one file:\n  export STATEHOUSE_CREDENTIALS={directory / 'admin.toml'}\n"
+        f"Do not copy {directory / 'ca.key'} to the nodes."
     )
 
 
-@secure.command("node")
+@cert.command("node")
 @click.argument("node", metavar="NAME=HOST[,HOST]...")
-@folder_option
+@directory_option
 @days_option
-def make_node(node: str, folder: Path, days: int) -> None:
-    """Make the folder of a further node, or make that of a node again."""
-    name, hosts = _node(node)
-    with _refusals():
-        Authority(folder, _now(), days).add_node(name, hosts)
-    _say_where(folder, [name])
+def issue_node(node: str, directory: Path, days: int) -> None:
+    """Issue or reissue a node certificate."""
+    name, hosts = _parse_node(node)
+    with _open_ca(directory, days) as ca:
+        ca.add_node(name, hosts)
+    _print_destinations(directory, [name])
 
 
-@secure.command("user")
+@cert.command("user")
 @click.argument("name")
-@folder_option
+@directory_option
 @days_option
-def make_user(name: str, folder: Path, days: int) -> None:
-    """Make the credentials of a user: one file, all that a client needs.
+def issue_user(name: str, directory: Path, days: int) -> None:
+    """Issue a client certificate as a credentials file.
 
-    What NAME may do is said by `statehousectl access`; events say who did what.
+    Use `statehousectl user set` to grant permissions to NAME.
     """
-    user = _checked(name)
-    with _refusals():
-        Authority(folder, _now(), days).make_user(user)
-    _say_where(folder, [user])
+    user = _validate_name(name)
+    with _open_ca(directory, days) as ca:
+        ca.issue_user(user)
+    _print_destinations(directory, [user])
 
 
-@secure.command("admin")
-@folder_option
+@cert.command("admin")
+@directory_option
 @days_option
-def make_admin(folder: Path, days: int) -> None:
-    """Make a new token for the user admin. For a cluster whose admins have lost theirs.
+def issue_admin(directory: Path, days: int) -> None:
+    """Create a new admin token to replace a lost one.
 
-    It counts once a node finds `first-admin` in its folder. The old ones stay until revoked.
+    The token becomes valid when the leader finds the new `first-admin` file in its certificate
+    directory. Older tokens stay valid until they are revoked.
     """
-    with _refusals():
-        authority = Authority(folder, _now(), days)
-        authority.make_admin()
-    for name in authority.nodes():
-        output.line(f"copy {folder / name / FIRST_ADMIN} to the machine of {name}")
-    _say_where(folder, ["admin"])
+    with _open_ca(directory, days) as ca:
+        from statehouse._ca import FIRST_ADMIN
+
+        ca.issue_admin()
+    for name in ca.nodes():
+        output.line(f"copy {directory / name / FIRST_ADMIN} to node {name}")
+    _print_destinations(directory, ["admin"])
 
 
-@secure.command()
+@cert.command()
 @click.argument("names", nargs=-1)
-@folder_option
+@directory_option
 @days_option
-def renew(names: tuple[str, ...], folder: Path, days: int) -> None:
-    """Make new certificates for these nodes and users. Without NAMES: for all that are here.
+def renew(names: tuple[str, ...], directory: Path, days: int) -> None:
+    """Renew the certificates of the named nodes and users, or all.
 
-    Copy them over the old ones: nodes and clients load them without a restart.
+    Copy the new files over the old ones. Nodes and clients reload them without a restart.
     """
-    with _refusals():
-        authority = Authority(folder, _now(), days)
-        known = list(dict.fromkeys([*authority.nodes(), *authority.users()]))
+    with _open_ca(directory, days) as ca:
+        known = list(dict.fromkeys([*ca.nodes(), *ca.users()]))
         for name in names:
             if name not in known:
-                raise AuthorityRefused(f"{folder} has no {name}; it has {', '.join(known)}")
+                raise click.ClickException(f"{directory} has no {name}; it has {', '.join(known)}")
         for name in names or known:
-            authority.renew(name)
-    _say_where(folder, names or known)
-    if authority.ends_early:
-        output.note(f"these end with their authority on {authority.ends_early}: secure new-ca")
+            ca.renew(name)
+    _print_destinations(directory, names or known)
+    if ca.early_expiry:
+        output.note(f"these certificates expire with the CA on {ca.early_expiry}: cert rotate-ca")
 
 
-@secure.command("new-ca")
-@click.option("--finish", is_flag=True, help="The second step: trust the old authority no more.")
-@folder_option
+@cert.command("rotate-ca")
+@click.option("--finish", is_flag=True, help="Run the second step: stop trusting the old CA.")
+@directory_option
 @days_option
-def new_ca(finish: bool, folder: Path, days: int) -> None:
-    """Replace the authority, in two steps and without a pause.
+def rotate_ca(finish: bool, directory: Path, days: int) -> None:
+    """Replace the CA in two steps, without downtime.
 
-    First make a new one and new certificates, and copy them to all nodes and users, in any order;
-    the old authority still counts. Then, with --finish, it does not, and all get their files again.
+    The first step creates a new CA and new certificates, while the old CA stays trusted. Distribute
+    them to all nodes and users, in any order. Then run with --finish and distribute them again.
     """
-    with _refusals():
-        authority = Authority(folder, _now(), days)
-        if finish:
-            if not authority.is_replacing:
-                raise AuthorityRefused(
-                    f"{folder} trusts no authority but the present one: if --finish was given "
-                    "before, copy what it made; else begin without --finish"
-                )
-            _check_members(authority)
-            authority.retire_old()
+    with _open_ca(directory, days) as ca:
+        if not finish:
+            ca.start_rotation().renew_all()
+        elif ca.is_rotating:
+            _check_members(ca)
+            ca.finish_rotation()
         else:
-            authority = authority.succeed()
-            authority.renew_all()
-    _say_where(folder, [*authority.nodes(), *authority.users()])
+            raise click.ClickException(
+                f"no CA rotation is in progress in {directory}. Start one without --finish, or "
+                "distribute the files of the finished one"
+            )
+    _print_destinations(directory, [*ca.nodes(), *ca.users()])
     if not finish:
-        output.line("when all have theirs: statehousectl secure new-ca --finish")
+        output.line("after distributing these files, run: statehousectl cert rotate-ca --finish")
 
 
-def _check_members(authority: Authority) -> None:
-    """AuthorityRefused unless every member shows a certificate of the new authority."""
+@command("certificate", group=cert)
+@click.option("--undo", is_flag=True, help="Cancel the revocation.")
+@click.option(
+    "--earlier",
+    is_flag=True,
+    help="Keep this certificate and revoke all that were issued to its owner before it. One issued "
+    "in the same second stays valid.",
+)
+@click.option(
+    "--owner",
+    help="With --earlier: user/NAME or node/NAME. Defaults to the owner in the certificate.",
+)
+@reason_option
+def revoke(
+    settings: Settings, certificate: str, undo: bool, earlier: bool, owner: str | None
+) -> None:
+    """Revoke a certificate.
+
+    CERTIFICATE is a certificate file, a credentials file or a hexadecimal serial number. Open
+    connections are closed within a second. After revoking a node's certificate, issue a new one.
+    """
+    if earlier:
+        _revoke_earlier(settings, Path(certificate), owner, undo)
+        return
+    if owner:
+        raise click.UsageError("--owner requires --earlier")
+    try:
+        serial = _serial(certificate)
+    except click.ClickException as error:
+        hint = unrevoked_token_hint(settings, Path(certificate))
+        raise click.ClickException(f"{error.message}. {hint}" if hint else error.message) from None
+    auth = settings.client.auth
+    change = auth.unrevoke_certificate if undo else auth.revoke_certificate
+    commit_ts = change(serial, **settings.metadata)
+    state = "is valid again" if undo else "is revoked"
+    settings.show({"serial": serial, "commit_ts": commit_ts}, f"certificate {serial} {state}")
+    if not undo and (hint := unrevoked_token_hint(settings, Path(certificate))):
+        output.note(hint)
+
+
+def _revoke_earlier(settings: Settings, file: Path, owner: str | None, undo: bool) -> None:
+    with _certificate_errors(file):
+        from statehouse import _x509
+
+        named_owner, not_before = _x509.leaf_owner_and_not_before(file.read_bytes())
+    owner = owner or named_owner
+    if not owner:
+        raise click.UsageError(f"{file} does not name its owner; add --owner user/NAME")
+    auth = settings.client.auth
+    if undo:
+        commit_ts = auth.unrevoke_certificates_before(owner, **settings.metadata)
+    else:
+        commit_ts = auth.revoke_certificates_before(owner, not_before, **settings.metadata)
+    settings.show(
+        {"owner": owner, "began_before": None if undo else not_before, "commit_ts": commit_ts},
+        f"certificates of {owner} issued before {file} are {'valid again' if undo else 'revoked'}",
+    )
+
+
+def _serial(certificate: str) -> str:
+    """Return the serial number of a certificate given as a file or as a serial number."""
+    file = Path(certificate)
+    # Names such as ada and db1 are valid hexadecimal: a typo must not pass for a serial number.
+    if not file.is_file() and re.fullmatch("[0-9a-fA-F:]{8,}", certificate):
+        return certificate
+    with _certificate_errors(file):
+        from statehouse import _x509
+
+        return _x509.leaf_serial(file.read_bytes())
+
+
+@contextmanager
+def _certificate_errors(file: Path) -> Iterator[None]:
+    """Turn failures to read a certificate file into CLI errors."""
+    if not file.is_file():
+        raise click.ClickException(
+            f"no such file: {file}; pass a certificate file or a serial number of at least 8 digits"
+        )
+    try:
+        with requires_extra("certs"):
+            yield
+    except MissingDependencyError as error:
+        raise click.ClickException(f"{error}; or pass the serial number") from None
+    except ValueError:
+        raise click.ClickException(
+            f"{file} contains no user or node certificate; use `token revoke` for a token and "
+            "`cert rotate-ca` for a CA"
+        ) from None
+
+
+def _check_members(ca: CertificateAuthority) -> None:
+    """Fail unless every member uses a certificate issued by the new CA."""
     from statehouse._sync.client import Statehouse
 
-    give_up_at_s = time.monotonic() + _LOADING_S
-    with Statehouse(credentials=authority.folder / "admin.toml") as client:
+    deadline_s = time.monotonic() + _RELOAD_TIMEOUT_S
+    with Statehouse(credentials=ca.directory / "admin.toml") as client:
         status = client.cluster.status()
         if not status.leader_name:
-            raise AuthorityRefused(
-                f"{status.name} knows no leader, so its list of members may be incomplete; nothing "
+            raise click.ClickException(
+                f"{status.name} has no leader, so its member list may be incomplete; nothing "
                 "was changed: run this again when `cluster status` succeeds"
             )
         for member in status.members:
-            while _issuer(client, member) != authority.name:
-                if time.monotonic() > give_up_at_s:
-                    raise AuthorityRefused(
-                        f"{member.name} still has a certificate of the old authority: copy "
-                        f"{authority.folder / member.name} there; if it is there, the log of "
-                        f"{member.name} says why it is not in use"
+            while _issuer(client, member) != ca.name:
+                if time.monotonic() > deadline_s:
+                    raise click.ClickException(
+                        f"{member.name} still uses a certificate from the old CA: copy "
+                        f"{ca.directory / member.name} to it; if you already have, check the log "
+                        f"of {member.name} for a reload error"
                     )
                 time.sleep(0.1)
 
@@ -200,26 +295,37 @@ def _issuer(client: Statehouse, member: Member) -> str:
     try:
         return client.cluster.status(member.client_address).certificate_issuer
     except StatehouseError as error:
-        raise AuthorityRefused(
-            f"{member.name} does not say which certificate it has: {error}; start it, or remove it "
+        raise click.ClickException(
+            f"cannot check the certificate of {member.name}: {error}; start the node, or remove it "
             "from the cluster"
         ) from None
 
 
-def _say_where(folder: Path, names: Iterable[str]) -> None:
+def _print_destinations(directory: Path, names: Iterable[str]) -> None:
     for name in dict.fromkeys(names):
-        if (folder / name).exists():
-            output.line(f"copy {folder / name} to the machine of {name}")
-        if (folder / f"{name}.toml").exists():
-            output.line(f"give {folder / name}.toml to {name}, and to nobody else")
+        if (directory / name).exists():
+            output.line(f"copy {directory / name} to node {name}")
+        if (directory / f"{name}.toml").exists():
+            output.line(f"give {directory / name}.toml to {name}; keep it secret")
 
 
 @contextmanager
-def _refusals(more: str = "") -> Iterator[None]:
+def _open_ca(directory: Path, days: int) -> Iterator[CertificateAuthority]:
+    with _ca_errors():
+        from statehouse._ca import CertificateAuthority
+
+        yield CertificateAuthority(directory, _now(), days)
+
+
+@contextmanager
+def _ca_errors(hint: str = "") -> Iterator[None]:
+    """Require the `certs` extra, and turn CA and file errors into CLI errors."""
+    with requires_extra("certs"):
+        from statehouse._ca import CAError
     try:
         yield
-    except AuthorityRefused as error:
-        raise click.ClickException(f"{error}{more}") from None
+    except CAError as error:
+        raise click.ClickException(f"{error}{hint}") from None
     except OSError as error:
         raise click.ClickException(f"{error.filename}: {error.strerror}") from None
 
@@ -228,20 +334,20 @@ def _now() -> datetime:
     return datetime.fromtimestamp(time.time_ns() // 10**9, UTC)
 
 
-def _node(text: str) -> tuple[str, list[str]]:
+def _parse_node(text: str) -> tuple[str, list[str]]:
     name, equals, hosts = text.partition("=")
     names = [host.strip().strip("[]") for host in hosts.split(",") if host.strip()]
     if not equals or not names:
         raise click.BadParameter(f"{text!r} is not NAME=HOST")
     for host in names:
         if not re.fullmatch(r"[A-Za-z0-9.:_-]{1,253}", host) or (host.count(":") == 1):
-            raise click.BadParameter(f"{host!r} is no host; give it without a port")
-    return _checked(name), names
+            raise click.BadParameter(f"{host!r} is not a valid host; do not include a port")
+    return _validate_name(name), names
 
 
-def _checked(name: str) -> str:
+def _validate_name(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise click.BadParameter(
-            f"{name!r} is no name; use up to 63 letters, digits, dots, dashes, underscores"
+            f"{name!r} is not a valid name; use up to 63 letters, digits, dots, dashes, underscores"
         )
     return name

@@ -1,9 +1,10 @@
-"""`cluster`, `health` and `version`: show the state of the cluster and change its members."""
+"""The `cluster`, `health` and `version` commands."""
 
 from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from itertools import combinations
 from typing import TYPE_CHECKING
 
@@ -17,114 +18,133 @@ from statehouse.errors import (
     StatehouseError,
     UnavailableError,
 )
-from statehouse.models.cluster import AddProgress
+from statehouse.models.cluster import AddProgress, Member, NodeStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
     from statehouse._sync.client import Statehouse
-    from statehouse.models.cluster import Member, NodeStatus
 
 
-_PHASES = {
-    "forming": "waits for the other founding members: start them all",
-    "joining": "waits to be added: statehousectl cluster add, with its address for peers",
-    "removed": "was removed from its cluster: ask a member",
+_LIFECYCLE_HINTS = {
+    "forming": "is waiting for the other initial members: start them all",
+    "joining": "is waiting to be added: run `statehousectl cluster add` with its peer address",
+    "removed": "was removed from its cluster: connect to a member instead",
 }
-"""What a node is in that does not serve, and what to do."""
+"""Why a node in each of these states is not serving, and what to do."""
 
-ADDITIONS_MAX = 5
-"""Attempts to add a node."""
+ADD_ATTEMPTS_MAX = 5
 
 
 @click.group()
 def cluster() -> None:
-    """Look at the cluster and change its members."""
+    """Show cluster status and manage members."""
 
 
-@command(group=cluster, scope=False)
+@command(group=cluster, namespaced=False)
 def status(settings: Settings) -> None:
-    """Show the state of each node. Exit code 1 unless all answer and follow one leader."""
+    """Show the status of every node.
+
+    Exits with code 1 unless all members respond and agree on one leader.
+    """
     first = settings.client.cluster.status()
-    silent: dict[str, str] = {}
+    unreachable: dict[str, str] = {}
     nodes = {
-        member.name: _status_at(settings, member.client_address, silent) for member in first.members
+        member.name: _status_at(settings, member.client_address, unreachable)
+        for member in first.members
     }
     nodes.setdefault(first.name, first)
-    strangers = _strangers(settings, first)
+    show_status(settings, first, nodes, unreachable, _foreign_nodes(settings, first))
+
+
+def show_status(
+    settings: Settings,
+    first: NodeStatus,
+    nodes: dict[str, NodeStatus | None],
+    unreachable: dict[str, str],
+    foreign: Sequence[NodeStatus] = (),
+) -> None:
+    """Print the cluster's status, and exit with code 1 if it is unhealthy.
+
+    Args:
+        settings: Selects the output format.
+        first: Status of the node that supplied the member list.
+        nodes: Status of each member by name, or None if it did not respond.
+        unreachable: Error message for each address that did not respond.
+        foreign: Configured endpoints that belong to another cluster.
+    """
     followed = {(node.cluster_id, node.leader_name) for node in nodes.values() if node is not None}
     leaders = sorted({name for _, name in followed if name})
     leading = [node for node in nodes.values() if node is not None and node.role == "leader"]
-    troubles = [*_troubles(first, nodes, silent, leaders), *_divergences(nodes), *strangers]
-    troubles += [
-        f"{member.name} cannot take the state of the cluster: {member.problem}"
+    problems = [*_node_problems(first, nodes, unreachable, leaders), *_divergences(nodes)]
+    problems += [_cluster_mismatch(first, node) for node in foreign]
+    problems += [
+        f"{member.name} cannot install a snapshot: {member.problem}"
         for leader in leading
         for member in leader.members
         if member.problem
     ]
-    if not troubles and not (len(followed) == 1 and [node.name for node in leading] == leaders):
-        troubles.append("the leader is changing: ask again in a few seconds")
-    sound = not troubles
+    if not problems and not (len(followed) == 1 and [node.name for node in leading] == leaders):
+        problems.append("a leader election is in progress: try again in a few seconds")
+    healthy = not problems
     if settings.json:
         members = [
-            {"name": name, "answers": node is not None, **(node.to_dict() if node else {})}
+            {"name": name, "reachable": node is not None, **(node.to_dict() if node else {})}
             for name, node in nodes.items()
         ]
-        about = {"cluster_id": first.cluster_id, "sound": sound, "leaders": leaders}
-        output.json_document(about | {"nodes": members})
+        summary = {"cluster_id": first.cluster_id, "healthy": healthy, "leaders": leaders}
+        output.json_document(summary | {"nodes": members})
     else:
         output.line(f"Cluster: {first.cluster_id}\nLeader: {', '.join(leaders) or 'none'}")
         output.line(f"Feature level: {first.level}{_held_back(first)}")
         _show_nodes(first, nodes)
     for fault in (leader.expiry_fault for leader in leading if leader.expiry_fault):
         output.note(fault)
-    if not sound:
-        output.fail(f"not every node answers and follows one leader: {'; '.join(troubles)}")
+    if not healthy:
+        output.fail(f"the cluster is unhealthy: {'; '.join(problems)}")
 
 
-def _troubles(
+def _node_problems(
     first: NodeStatus,
     nodes: dict[str, NodeStatus | None],
-    silent: dict[str, str],
+    unreachable: dict[str, str],
     leaders: Sequence[str],
 ) -> Iterator[str]:
-    """What keeps a cluster from being sound, node by node, with what to do."""
+    """Yield each node's problems, with advice."""
     for member in first.members:
-        if member.client_address not in silent:
+        if member.client_address not in unreachable:
             continue
         if member.name == first.name:
             yield (
-                f"{first.name} answers at {first.address}, and not where its cluster knows it: go "
-                "back to its first address, or replace the member"
+                f"{first.name} responds at {first.address}, not at its registered address: move it "
+                "back to that address, or replace the member"
             )
         else:
-            yield f"{member.name} gave no answer: {silent[member.client_address]}"
-    disks = {member.name: member.node_uuid for member in first.members}
+            yield f"{member.name} is unreachable: {unreachable[member.client_address]}"
+    uuids = {member.name: member.node_uuid for member in first.members}
     for name, node in nodes.items():
         if node is None:
             continue
-        if node.lifecycle == "joining" and disks.get(name, node.node_uuid) != node.node_uuid:
+        if node.lifecycle == "joining" and uuids.get(name, node.node_uuid) != node.node_uuid:
             yield (
-                f"{name} has another disk than its cluster knows: if that one is only not mounted, "
-                f"mount it; else cluster remove {name}, then cluster add, with its address for "
-                "peers"
+                f"{name} has a different data directory than the one registered: if its volume is "
+                f"not mounted, mount it; otherwise run `cluster remove {name}`, then `cluster add` "
+                "with its peer address"
             )
         elif node.lifecycle == "serving" and node.cluster_id != first.cluster_id:
-            yield _of_two_clusters(first, node)
-        elif node.lifecycle in _PHASES:
-            yield f"{name} {_PHASES[node.lifecycle]}"
+            yield _cluster_mismatch(first, node)
+        elif node.lifecycle in _LIFECYCLE_HINTS:
+            yield f"{name} {_LIFECYCLE_HINTS[node.lifecycle]}"
         elif node.lifecycle != "serving":
-            yield f"{name} is {node.lifecycle} and does not serve"
-        elif disks.get(name, node.node_uuid) != node.node_uuid:
-            yield f"{name} was not reached: another node, {node.name}, answers at its address"
+            yield f"{name} is {node.lifecycle} and not serving"
+        elif uuids.get(name, node.node_uuid) != node.node_uuid:
+            yield f"{name} was not reached: another node, {node.name}, responds at its address"
         elif not node.leader_name:
-            yield f"{name} knows no leader: its log says whom it reaches"
+            yield f"{name} has no leader: check its log for unreachable peers"
     if len(leaders) > 1 and len({node.cluster_id for node in nodes.values() if node}) == 1:
-        yield f"they follow {' and '.join(leaders)}: ask again in a few seconds"
+        yield f"nodes disagree on the leader ({', '.join(leaders)}): try again in a few seconds"
 
 
 def _divergences(nodes: dict[str, NodeStatus | None]) -> Iterator[str]:
-    """Nodes that are equally far and yet differ in their history or in their members."""
+    """Yield the pairs of nodes at the same position that differ in history or membership."""
     serving = [node for node in nodes.values() if node is not None and node.lifecycle == "serving"]
     for node, other in combinations(serving, 2):
         if node.cluster_id != other.cluster_id:
@@ -132,9 +152,14 @@ def _divergences(nodes: dict[str, NodeStatus | None]) -> Iterator[str]:
         pair = f"{node.name} and {other.name}"
         if node.commit_ts == other.commit_ts and node.chain_head != other.chain_head:
             yield f"{pair} differ at commit_ts {node.commit_ts}: run `statehousectl verify`"
-        # Membership entries count from when they are appended, so compare only fully applied logs.
-        ends = {node.applied_index, node.log_last_index, other.applied_index, other.log_last_index}
-        if len(ends) == 1 and _voters(node) != _voters(other):
+        # A membership entry takes effect when appended, so compare only fully applied logs.
+        indexes = {
+            node.applied_index,
+            node.log_last_index,
+            other.applied_index,
+            other.log_last_index,
+        }
+        if len(indexes) == 1 and _voters(node) != _voters(other):
             yield (
                 f"{pair} have the same log but different members: replace the node whose "
                 "`cluster members` is wrong"
@@ -145,22 +170,18 @@ def _voters(node: NodeStatus) -> set[str]:
     return {member.node_uuid for member in node.members if member.voter}
 
 
-def _strangers(settings: Settings, first: NodeStatus) -> list[str]:
-    """Nodes of other clusters that clients are led to, such as an old disk after a recovery."""
+def _foreign_nodes(settings: Settings, first: NodeStatus) -> list[NodeStatus]:
+    """Return configured endpoints of other clusters, such as an old node after a recovery."""
     known = {first.address, *(member.client_address for member in first.members)}
     others = [_status_at(settings, at, {}) for at in settings.endpoints if at not in known]
-    return [
-        _of_two_clusters(first, node)
-        for node in others
-        if node is not None and node.cluster_id not in ("", first.cluster_id)
-    ]
+    return [node for node in others if node and node.cluster_id not in ("", first.cluster_id)]
 
 
-def _of_two_clusters(first: NodeStatus, other: NodeStatus) -> str:
+def _cluster_mismatch(first: NodeStatus, other: NodeStatus) -> str:
     return (
-        f"{other.name} at {other.address} is of cluster {other.cluster_id}, and {first.name} of "
-        f"{first.cluster_id}: clients take both for one. Find out which counts, and stop the nodes "
-        "of the other"
+        f"{other.name} at {other.address} belongs to cluster {other.cluster_id}, but {first.name} "
+        f"to {first.cluster_id}: clients may reach either (split brain). Decide which cluster to "
+        "keep, and stop the nodes of the other"
     )
 
 
@@ -177,51 +198,51 @@ def _show_nodes(first: NodeStatus, nodes: dict[str, NodeStatus | None]) -> None:
 def _days_left(node: NodeStatus | None) -> str:
     if node is None or node.certificate_expires_at is None:
         return "-"
-    left_s = node.certificate_expires_at.timestamp() - time.time_ns() / 1e9
-    return f"{int(left_s // 86_400)} days" if left_s > 0 else "has ended"
+    left_s = node.certificate_ends_at.timestamp() - time.time_ns() / 1e9
+    return f"{int(left_s // 86_400)} days" if left_s > 0 else "expired"
 
 
 def _held_back(status: NodeStatus) -> str:
-    """Who keeps the cluster at its feature level, if some members know a later one."""
+    """Name the members that keep the cluster from reaching a higher feature level."""
     known = max(member.level for member in status.members) if status.members else 0
     behind = [member.name for member in status.members if member.level < known]
-    # Before they have met, a node takes the others for the oldest.
+    # Until a node has heard from a peer, it assumes that the peer has the lowest level.
     if known <= status.level or not behind or not status.leader_name:
         return ""
     return f", held back by {', '.join(behind)}: upgrade them for level {known}"
 
 
-def _status_at(settings: Settings, address: str, silent: dict[str, str]) -> NodeStatus | None:
-    """What the node there says of itself; else None, and `silent` gets the reason."""
+def _status_at(settings: Settings, address: str, unreachable: dict[str, str]) -> NodeStatus | None:
+    """Return the status of the node at `address`, or record the error in `unreachable`."""
     try:
         try:
             return settings.client.cluster.status(address)
         except HistoryReplacedError:
-            # A client speaks with one cluster only.
+            # A client is bound to one cluster ID, so this node needs its own.
             with settings.new_client(address) as other:
                 return other.cluster.status(address)
     except StatehouseError as error:
-        silent[address] = str(error)
+        unreachable[address] = str(error)
         return None
 
 
 def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple[object, ...]:
     if node is None:
-        return (name, addresses.get(name, ""), "-", "no answer", "-", "-", "-", "-")
+        return (name, addresses.get(name, ""), "-", "unreachable", "-", "-", "-", "-")
     counts = (node.term, node.applied_index, node.commit_ts)
     head = node.chain_head.hex()[:12]
     return (name, addresses.get(name, node.address), node.role, node.lifecycle, *counts, head)
 
 
-@command(group=cluster, scope=False)
+@command(group=cluster, namespaced=False)
 def members(settings: Settings) -> None:
-    """List the members, as the node that answers knows them."""
+    """List the members, as seen by the node that responds."""
     _show_members(settings, settings.client.cluster.status().members)
 
 
 def _show_members(settings: Settings, members: Sequence[Member]) -> None:
     settings.show_table(
-        ("NAME", "CLIENTS", "PEERS", "VOTES", "NODE"),
+        ("NAME", "CLIENT_ADDRESS", "PEER_ADDRESS", "VOTER", "UUID"),
         members,
         lambda member: (
             *(member.name, member.client_address, member.peer_address),
@@ -230,44 +251,47 @@ def _show_members(settings: Settings, members: Sequence[Member]) -> None:
     )
 
 
-@command("peer_address", group=cluster, scope=False)
+@command("peer_address", group=cluster, namespaced=False)
 def add(settings: Settings, peer_address: str) -> None:
-    """Add the node at PEER_ADDRESS (host:port). Ends when the node votes."""
+    """Add the node at PEER_ADDRESS (host:port).
+
+    Waits until the node has caught up and is a voting member.
+    """
     member = None
     last_phase = ""
     with output.live_line() as show:
         for step in _add(settings.client, peer_address):
             member = step.member or member
             if step.phase == "snapshot" and not step.bytes_total:
-                continue  # the copy is not made yet
+                continue  # the snapshot is not ready yet
             show(_progress(step))
             if step.phase != last_phase and not sys.stderr.isatty():
                 output.note(_progress(step))
             last_phase = step.phase
     if member is None:
         raise click.ClickException(
-            f"the leader did not confirm that the node at {peer_address} votes: look at "
+            f"the leader did not confirm that the node at {peer_address} is a voter; check "
             "`cluster members`"
         )
-    settings.show({"member": member}, f"{member.name} is a member and votes")
+    settings.show({"member": member}, f"{member.name} is now a voting member")
 
 
 def _add(client: Statehouse, peer_address: str) -> Iterator[AddProgress]:
-    """Adds the node. An addition that an election interrupts is repeated by the next leader."""
-    for attempt in range(1, ADDITIONS_MAX + 1):
-        has_begun = False
+    """Add the node, retrying with the next leader if an election interrupts."""
+    for attempt in range(1, ADD_ATTEMPTS_MAX + 1):
+        started = False
         try:
             for step in client.cluster.add_member(peer_address):
-                has_begun = True
+                started = True
                 yield step
             return
         except UnavailableError:
-            if not has_begun or attempt == ADDITIONS_MAX:
+            if not started or attempt == ADD_ATTEMPTS_MAX:
                 raise
         except MembershipError:
-            # The interrupted one may have been done.
+            # The interrupted attempt may have succeeded.
             members = client.cluster.status().members if attempt > 1 else ()
-            added = [one for one in members if one.voter and one.peer_address == peer_address]
+            added = [node for node in members if node.voter and node.peer_address == peer_address]
             if not added:
                 raise
             yield AddProgress("voting", 0, 0, 0, added[0])
@@ -276,43 +300,46 @@ def _add(client: Statehouse, peer_address: str) -> Iterator[AddProgress]:
 
 def _progress(step: AddProgress) -> str:
     if step.phase == "preparing":
-        return "the leader makes a copy of its state"
+        return "the leader is creating a snapshot"
     if step.phase == "snapshot":
-        share = 100 * step.bytes_sent // max(step.bytes_total, 1)
-        return f"sending the state: {step.bytes_sent} of {step.bytes_total} bytes ({share} %)"
+        percent = 100 * step.bytes_sent // max(step.bytes_total, 1)
+        return f"sending the snapshot: {step.bytes_sent} of {step.bytes_total} bytes ({percent} %)"
     if step.phase == "catching_up":
         return f"catching up: {step.entries_behind} log entries behind"
-    return "the new member votes"
+    return "promoted to voter"
 
 
-@command("name", group=cluster, scope=False)
+@command("name", group=cluster, namespaced=False)
 def remove(settings: Settings, name: str) -> None:
-    """Remove the member NAME; a leader hands its lead over first."""
+    """Remove the member NAME. A leader transfers leadership first."""
     remaining = settings.client.cluster.remove_member(name)
     if not settings.json:
         output.line(f"{name} is no longer a member")
     _show_members(settings, remaining)
 
 
-@command(group=cluster, scope=False)
+@command(group=cluster, name="transfer-leader", namespaced=False)
 @click.argument("name", default="")
-def transfer(settings: Settings, name: str) -> None:
-    """Make NAME the leader. Without it, the member with the longest log."""
+def transfer_leader(settings: Settings, name: str) -> None:
+    """Transfer leadership to NAME, or to the most up-to-date member."""
     leader = settings.client.cluster.transfer_leadership(name or None)
     document = {"leader_name": leader.name, "leader_address": leader.address, "term": leader.term}
-    settings.show(document, f"{leader.name} leads, in term {leader.term}")
+    settings.show(document, f"{leader.name} is the leader in term {leader.term}")
 
 
-@command(scope=False)
+@command(namespaced=False)
 def health(settings: Settings) -> None:
-    """Check that a node serves and knows a leader. Exit code 1 if none does."""
+    """Check that a node is serving and has a leader.
+
+    Exits with code 1 otherwise.
+    """
     status = settings.client.health()
     settings.show({"status": status}, "✓ Daemon is healthy")
 
 
-@command(scope=False)
+@command(namespaced=False)
 def version(settings: Settings) -> None:
-    """Show the version of the node that answers."""
+    """Show the server version."""
     number, git_sha = settings.client.version()
     document = {"version": number, "git_sha": git_sha}
     settings.show(document, f"Version: {number}\nGit SHA: {git_sha}")

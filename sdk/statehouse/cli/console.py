@@ -1,4 +1,4 @@
-"""`console`: shows the cluster in a browser."""
+"""The `console` command."""
 
 from __future__ import annotations
 
@@ -9,57 +9,64 @@ from typing import Any
 
 import click
 
+from statehouse._extras import requires_extra
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
 
 
-def _place(_: click.Context, __: click.Parameter, text: str) -> tuple[str, int]:
+def _parse_address(_: click.Context, __: click.Parameter, text: str) -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65536):
         raise click.BadParameter(f"{text!r} is not host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def _user() -> str:
+def _login_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # In a container it may have a number only.
+    except (KeyError, OSError):  # In a container the UID may have no name.
         return str(os.getuid())
 
 
 @command()
 @click.option(
     "--listen",
-    "place",
+    "listen",
+    metavar="HOST:PORT",
     default="127.0.0.1:8600",
     show_default=True,
-    callback=_place,
-    help="Where it serves; port 0: any free one.",
+    callback=_parse_address,
+    help="Address to listen on. Port 0 picks a free port.",
 )
-@click.option("--open", "opens", is_flag=True, help="Open it in your browser.")
-@click.option("--read-only", is_flag=True, help="Offer no changes.")
-@click.option("--actor", default=None, help="Who makes changes from here; else your user name.")
-@click.option("--public-url", default="", help="Its address behind a proxy.")
-@click.option("--trace-url", default="", help="A trace's address in your viewer, with {trace_id}.")
+@click.option("--open", "open_browser", is_flag=True, help="Open the console in your browser.")
+@click.option("--read-only", is_flag=True, help="Disable all writes.")
+@click.option("--actor", help="Actor to record for writes. Defaults to your login name.")
+@click.option("--public-url", default="", help="External URL, if behind a reverse proxy.")
+@click.option("--trace-url", default="", help="URL template of your trace viewer, with {trace_id}.")
 def console(
-    settings: Settings, place: tuple[str, int], opens: bool, actor: str | None, **options: Any
+    settings: Settings,
+    listen: tuple[str, int],
+    open_browser: bool,
+    actor: str | None,
+    **options: Any,
 ) -> None:
-    """Look at agents, their past and their reasons in a browser.
+    """Serve the web console.
 
-    Prints the address to open; its token keeps others out. Ctrl-C ends it.
+    Prints a URL that contains an access token, and runs until interrupted.
     """
-    from statehouse.console import server
+    with requires_extra("console"):
+        from statehouse.console import server
 
     def ready(address: str) -> None:
         settings.show({"address": address}, address)
-        if opens:
+        if open_browser:
             webbrowser.open(address)
 
     server.run(
         server.Settings(
-            host=place[0],
-            port=place[1],
-            actor=actor or _user(),
+            host=listen[0],
+            port=listen[1],
+            actor=actor or _login_name(),
             url=settings.url,
             credentials=settings.credentials,
             namespace=settings.namespace,

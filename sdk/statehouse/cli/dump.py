@@ -1,11 +1,10 @@
-"""`dump` and `load`: write the state of an agent to a file, and back into an agent.
+"""The `dump` and `load` commands: export an agent's state to a file, and import it.
 
-The JSON form maps each key to its value, version and commit_ts, and to the commit_ts the whole dump
-speaks for; raw bytes stand in value_base64. With --history it is the events with their proofs, in
-the form of history_file.py.
+The JSON format maps each key to its value (`value_base64` for bytes), version and commit_ts, and to
+the commit_ts of the snapshot. `--history` uses the format in history_file.py instead.
 
-`load` writes in bounded transactions, each key exactly once. Every write demands that the key is
-still as it was when the load began, so it never overwrites what somebody else wrote meanwhile.
+`load` writes each key once, in transactions of bounded size. Every write is conditional on the
+key's version at the start of the load, so concurrent writes are never overwritten.
 """
 
 from __future__ import annotations
@@ -16,9 +15,10 @@ import json
 import os
 import sys
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import click
 
@@ -34,14 +34,9 @@ from statehouse.cli.settings import (
 )
 from statehouse.managed import check_unmanaged
 from statehouse.models.diff import same
-from statehouse.models.state import value_to_dict
+from statehouse.models.state import Snapshot, value_to_dict
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse.models.state import Snapshot
-
-# Well below what one transaction may hold, so that a single large value still fits.
+# Well below the transaction limits, so that a batch with one large value still fits.
 BATCH_KEYS_MAX = 256
 BATCH_BYTES_MAX = 1024 * 1024
 
@@ -54,74 +49,74 @@ BATCH_BYTES_MAX = 1024 * 1024
     "--output",
     "target",
     type=click.Path(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
-    help="The file to write, whole or not at all; standard output by default, or for -.",
+    help='File to write atomically. Defaults to stdout ("-").',
 )
 @click.option(
     "--format",
     "form",
     type=click.Choice(["json", "text"]),
-    help="json, the default, can be loaded again; text is for reading.",
+    help="Output format. Only json, the default, can be loaded again.",
 )
-@at_option("As it was")
-@click.option("--history", is_flag=True, help="All events, with proofs, for `verify --file`.")
+@at_option("Export at this point")
+@click.option("--history", is_flag=True, help="Export all events with proofs, for `verify --file`.")
 @click.pass_obj
 def dump(
     settings: Settings,
     agent: str,
     target: Path | None,
-    form: str | None,
+    file_format: str | None,
     at: Point | None,
     history: bool,
 ) -> None:
-    """Write the live keys of AGENT at one point, or its history."""
-    if history and form:
-        raise click.UsageError("--history has a form of its own: leave out --format")
+    """Export the state or history of AGENT."""
+    if history and file_format:
+        raise click.UsageError("--history and --format are mutually exclusive")
     if target == Path("-"):
         target = None
     client = settings.client
     if history:
-        with _whole(target) as file:
+        with _open_output(target) as file:
             head = client.head(at, agent_id=agent)
             events = client.replay(agent, end_ts=head.commit_ts, with_proof=True)
             count = history_file.write(file, settings.namespace, agent, head, events)
             if target and not count:
-                settings.check_known(agent)
+                settings.require_agent(agent)
         output.note(f"{count} events of {agent} up to commit_ts {head.commit_ts}")
         return
     snapshot = client.snapshot(agent, at=at)
     if target and not snapshot.records:
-        settings.check_known(agent)
-    text = _text(snapshot) if form == "text" else _json(snapshot)
-    with _whole(target) as file:
+        settings.require_agent(agent)
+    text = _text(snapshot) if file_format == "text" else _json(snapshot)
+    with _open_output(target) as file:
         file.write(text + "\n")
     where = f", in {target}" if target else ""
     output.note(f"{len(snapshot.records)} keys of {agent} at commit_ts {snapshot.commit_ts}{where}")
 
 
 @contextmanager
-def _whole(target: Path | None) -> Iterator[IO[str]]:
-    """Standard output, or a file that appears whole or not at all."""
+def _open_output(target: Path | None) -> Iterator[IO[str]]:
+    """Yield stdout, or a file that replaces `target` atomically on success."""
     if target is None:
         yield sys.stdout
         output.sync_stdout()
         return
     if target.exists() and not target.is_file():
-        # A device or a pipe: a rename would put a file in its place.
+        # A device or a pipe, which a rename would replace with a regular file.
         with target.open("w", encoding="utf-8") as stream:
             yield stream
         return
     target = target.resolve()
-    # Beside the target, so that the last step is a rename within one file system.
+    # In the target's directory, because a rename cannot cross file systems.
     with tempfile.NamedTemporaryFile(
         "w", encoding="utf-8", dir=target.parent, prefix=f".{target.name}.", delete=False
-    ) as scratch:
+    ) as temporary:
         try:
-            yield scratch
-            scratch.flush()
-            os.fsync(scratch.fileno())
-            Path(scratch.name).replace(target)
+            yield temporary
+            temporary.flush()
+            os.fsync(temporary.fileno())
+            Path(temporary.name).replace(target)
         except BaseException:
-            Path(scratch.name).unlink(missing_ok=True)
+            Path(temporary.name).unlink(missing_ok=True)
             raise
     sync_directory(target.parent)
 
@@ -138,10 +133,10 @@ def _json(snapshot: Snapshot) -> str:
 
 def _text(snapshot: Snapshot) -> str:
     head = f"agent {snapshot.agent_id}, namespace {snapshot.namespace}"
-    lines = [output.plain(f"# {head}, commit_ts {snapshot.commit_ts}")]
+    lines = [output.escape(f"# {head}, commit_ts {snapshot.commit_ts}")]
     for key, record in snapshot.records.items():
-        shown = json.dumps(value_to_dict(record.value), ensure_ascii=False)
-        lines.append(output.plain(f"{key}  v={record.version}  ts={record.commit_ts}  {shown}"))
+        encoded = json.dumps(value_to_dict(record.value), ensure_ascii=False)
+        lines.append(output.escape(f"{key}  v={record.version}  ts={record.commit_ts}  {encoded}"))
     return "\n".join(lines)
 
 
@@ -149,7 +144,7 @@ def _text(snapshot: Snapshot) -> str:
 
 
 class Entry(NamedTuple):
-    """One key to write, and about how many bytes it takes."""
+    """A key to write, with its approximate size."""
 
     key: str
     value: Any
@@ -161,30 +156,30 @@ class Entry(NamedTuple):
 @click.option(
     "--merge",
     is_flag=True,
-    help="Into an agent that has keys: others stay, those of FILE are replaced where they differ.",
+    help="Allow loading into an agent that has keys. Keys in FILE are overwritten; others remain.",
 )
 @reason_option
 def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
-    """Write the keys of a dump into AGENT. FILE - is standard input.
+    """Import a dump into AGENT.
 
-    An agent that has keys is refused unless --merge is given. An interrupted load is finished by
-    the same command with --merge.
+    If FILE is "-", it is read from stdin. Fails if the agent already has keys, unless --merge is
+    given. To resume an interrupted load, run it again with --merge.
     """
     entries = list(_entries(file))
     before = settings.client.snapshot(agent)
     if before.records and not merge:
         raise click.ClickException(
             f"agent {agent!r} has {len(before.records)} keys: "
-            "load into another agent, or give --merge"
+            "load into another agent, or use --merge"
         )
     changed = [entry for entry in entries if _differs(entry, before)]
-    # An interrupted load has left nothing but keys of the file.
+    # After an interrupted load, the agent has only keys from the file.
     is_fresh = len(before.records) == len(entries) - len(changed)
     check_unmanaged("load" if is_fresh else "merge", agent, (entry.key for entry in changed))
     commits = _write(settings, agent, changed, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     unchanged = len(entries) - len(changed)
-    text = f"wrote {len(changed)} keys to {agent}, {unchanged} were so already"
+    text = f"wrote {len(changed)} keys to {agent}, {unchanged} unchanged"
     settings.show(summary | {"commits": commits}, text)
 
 
@@ -193,11 +188,11 @@ def _entries(file: IO[str]) -> Iterator[Entry]:
         document = json.load(file)
     except (ValueError, RecursionError) as error:
         raise click.ClickException(
-            f"FILE is not a dump in JSON: {error}; write one with `statehousectl dump`, without "
+            f"FILE is not a JSON dump: {error}; create one with `statehousectl dump`, without "
             "--history"
         ) from None
     if not isinstance(document, dict):
-        raise click.ClickException("FILE is not a dump: it holds no map of keys")
+        raise click.ClickException("FILE is not a dump: expected a JSON object")
     for key, record in document.items():
         if not isinstance(record, dict) or "value" not in record:
             raise click.ClickException(f"FILE is not a dump: {key!r} has no value")
@@ -213,8 +208,8 @@ def _entries(file: IO[str]) -> Iterator[Entry]:
 
 
 def _differs(entry: Entry, before: Snapshot) -> bool:
-    there = before.records.get(entry.key)
-    return there is None or not same(there.value, entry.value)
+    existing = before.records.get(entry.key)
+    return existing is None or not same(existing.value, entry.value)
 
 
 def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapshot) -> list[int]:
@@ -222,17 +217,17 @@ def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapsho
     written = 0
     try:
         for batch in _batches(entries):
-            tx = settings.client.begin_transaction(**settings.about)
+            tx = settings.client.begin_transaction(**settings.metadata)
             for entry in batch:
-                there = before.records.get(entry.key)
-                if there is None:
+                existing = before.records.get(entry.key)
+                if existing is None:
                     tx.write(agent, entry.key, entry.value, if_absent=True)
                 else:
-                    tx.write(agent, entry.key, entry.value, if_version=there.version)
+                    tx.write(agent, entry.key, entry.value, if_version=existing.version)
             commits.append(tx.commit())
             written += len(batch)
-    except BaseException:  # Ctrl-C, too
-        output.note(f"stopped after {written} of {len(entries)} keys; --merge goes on there")
+    except BaseException:  # including KeyboardInterrupt
+        output.note(f"stopped after {written} of {len(entries)} keys; use --merge to resume")
         raise
     return commits
 

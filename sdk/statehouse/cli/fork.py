@@ -1,44 +1,39 @@
-"""`fork`, `lineage` and `merge`: start an agent from another, and bring changes back."""
+"""The `fork`, `lineage` and `merge` commands."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 import click
 
 from statehouse._merge.three_way import WORDS
 from statehouse.cli import output
 from statehouse.cli.settings import Point, Settings, at_option, command, reason_option
-from statehouse.errors import MergeConflictError
+from statehouse.errors import MergeConflict, MergeConflictError
 from statehouse.formatting import format_value_summary
 from statehouse.models.diff import ABSENT
-from statehouse.models.merge import conflict_to_dict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse.errors import MergeConflict
-    from statehouse.models.merge import Merge, Word
+from statehouse.models.merge import WORDS, Merge, Word, conflict_to_dict
 
 
 @command("agent", "new")
-@at_option("The state and history to begin with; now, if it is left out")
+@at_option("Fork at this point instead of now")
 @reason_option
 def fork(settings: Settings, agent: str, new: str, at: Point | None) -> None:
-    """Start the agent NEW as AGENT was. With its history; nothing is copied."""
-    point = settings.client.fork(agent, new, at, **settings.about)
-    settings.show(point, f"{new} is {agent} at commit_ts {point.commit_ts}")
+    """Create the agent NEW as a copy-on-write fork of AGENT."""
+    point = settings.client.fork(agent, new, at, **settings.metadata)
+    settings.show(point, f"forked {new} from {agent} at commit_ts {point.commit_ts}")
 
 
 @command("agent")
 def lineage(settings: Settings, agent: str) -> None:
-    """Show the ancestors of AGENT, its parent first, and its forks."""
+    """Show the ancestors and forks of AGENT."""
     origins = settings.client.lineage(agent)
     lines = [
-        f"{step.agent_id} is {step.parent_id} at commit_ts {step.commit_ts}, "
-        f"forked by commit {step.forked_at}"
+        f"{step.agent_id} is a fork of {step.parent_id} at commit_ts {step.commit_ts}, "
+        f"created by commit {step.forked_at}"
         for step in origins.ancestry
-    ] or [f"Agent {agent} is no fork."]
+    ] or [f"Agent {agent} is not a fork."]
     lines.append(f"Forks of {agent}: {len(origins.forks)}")
     lines += [f"  • {child.agent_id} at commit_ts {child.commit_ts}" for child in origins.forks]
     settings.show(origins, "\n".join(lines))
@@ -46,80 +41,83 @@ def lineage(settings: Settings, agent: str) -> None:
 
 @command("source", "target")
 @click.option(
-    "--choose",
-    "choices",
+    "--strategy",
+    "strategies",
     multiple=True,
-    metavar="[PREFIX=]CHOICE",
-    help="For keys that both changed: source, target, union (of lists) or error; the longest "
-    "prefix counts. May be repeated.",
+    metavar="[PREFIX=]STRATEGY",
+    help="How to resolve conflicts: source, target, union (of lists) or error. Repeatable; the "
+    "longest matching prefix wins.",
 )
-@click.option("--prefix", default="", help="Merge only keys that start with this.")
-@at_option("Merge SOURCE as it was then; now, if it is left out")
-@click.option("--in-parts", is_flag=True, help="In several transactions if one cannot hold all.")
-@click.option("--dry-run", is_flag=True, help="Only show what would be written.")
+@click.option("--prefix", default="", help="Only keys with this prefix.")
+@at_option("Merge SOURCE as of this point instead of now")
+@click.option(
+    "--no-atomic", is_flag=True, help="Use several transactions if the merge is too large for one."
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be written, without writing.")
 @reason_option
 def merge(
     settings: Settings,
     source: str,
     target: str,
-    choices: tuple[str, ...],
+    strategies: tuple[str, ...],
     at: Point | None,
-    in_parts: bool,
+    no_atomic: bool,
     **options: Any,
 ) -> None:
-    """Apply what SOURCE changed since the fork to TARGET.
+    """Three-way merge SOURCE into TARGET in one transaction.
 
-    It is one transaction. If both changed a key differently, nothing is written, such keys are
-    listed, and the exit code is 1; --choose decides for them.
+    If both changed a key differently and no --strategy covers it, the conflicts are listed, nothing
+    is written, and the exit code is 1.
     """
-    options |= {"strategy": _chosen(choices), "source_at": at, "atomic": not in_parts}
+    options |= {"strategy": _parse_strategies(strategies), "source_at": at, "atomic": not no_atomic}
     settings.reason = settings.reason or "merge"
     try:
-        merged = settings.client.merge(source, target, **options, **settings.about)
+        merged = settings.client.merge(source, target, **options, **settings.metadata)
     except MergeConflictError as error:
         conflicts = error.conflicts
         document = {"source": source, "target": target, "commit_ts": None}
         listed = [conflict_to_dict(conflict) for conflict in conflicts]
-        settings.show(document | {"conflicts": listed}, "\n".join(_sides(conflicts)))
+        settings.show(document | {"conflicts": listed}, "\n".join(_format_conflicts(conflicts)))
     else:
         conflicts = merged.conflicts
         settings.show(
-            merged, "\n".join([*_summary(merged, options["dry_run"]), *_sides(conflicts)])
+            merged,
+            "\n".join([*_summary(merged, options["dry_run"]), *_format_conflicts(conflicts)]),
         )
     if conflicts:
-        done = "parts that were merged before stay" if in_parts else "nothing was written"
-        output.fail(f"both changed these keys: {done}; --choose says which counts")
+        outcome = "batches that were already merged remain" if no_atomic else "nothing was written"
+        output.fail(f"merge conflict: {outcome}; use --strategy to resolve it")
 
 
-def _chosen(choices: Iterable[str]) -> dict[str, Word]:
-    chosen: dict[str, Any] = {}
-    for text in choices:
-        prefix, _, word = text.rpartition("=")
-        if word not in WORDS:
-            raise click.UsageError(f"--choose {text!r} ends with none of {', '.join(WORDS)}")
-        chosen[prefix] = word
-    return chosen
+def _parse_strategies(strategies: Iterable[str]) -> dict[str, Word]:
+    by_prefix: dict[str, Any] = {}
+    for text in strategies:
+        prefix, _, strategy = text.rpartition("=")
+        if strategy not in WORDS:
+            raise click.UsageError(f"invalid --strategy {text!r}; choose from {', '.join(WORDS)}")
+        by_prefix[prefix] = strategy
+    return by_prefix
 
 
 def _summary(merged: Merge, dry_run: bool) -> Iterator[str]:
     for key in merged.written:
-        yield f"  {key.key}  {_shown(key.value, 'deleted')}  ({key.how})"
+        yield f"  {key.key}  {_format_value(key.value, 'deleted')}  ({key.how})"
     if merged.commit_ts is not None:
-        done = f"merged {len(merged.written)} keys of {merged.source} into {merged.target}, "
-        done += f"commit_ts {merged.commit_ts}"
+        text = f"merged {len(merged.written)} keys of {merged.source} into {merged.target}, "
+        text += f"commit_ts {merged.commit_ts}"
     elif dry_run:
-        done = f"would write {len(merged.written)} keys"
+        text = f"would write {len(merged.written)} keys"
     else:
-        done = f"{merged.source} has nothing new for {merged.target}"
-    yield f"{done}; common base: {merged.base_agent_id} at commit_ts {merged.base_ts}"
+        text = f"{merged.source} has nothing new for {merged.target}"
+    yield f"{text}; common base: {merged.base_agent_id} at commit_ts {merged.base_ts}"
 
 
-def _sides(conflicts: Iterable[MergeConflict]) -> Iterator[str]:
+def _format_conflicts(conflicts: Iterable[MergeConflict]) -> Iterator[str]:
     for conflict in conflicts:
         yield f"! {conflict.key}"
         for side in ("base", "source", "target"):
-            yield f"    {side}: {_shown(getattr(conflict, side), 'nothing')}"
+            yield f"    {side}: {_format_value(getattr(conflict, side), 'absent')}"
 
 
-def _shown(value: Any, absent: str) -> str:
+def _format_value(value: Any, absent: str) -> str:
     return absent if value is ABSENT else format_value_summary(value)

@@ -1,8 +1,8 @@
-"""`history`, `blame`, `explain`, `diff` and `label`: show how a value came about."""
+"""The `history`, `blame`, `explain`, `diff` and `label` commands."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -19,29 +19,30 @@ from statehouse.cli.settings import (
     version_option,
 )
 from statehouse.errors import StatehouseError
-from statehouse.formatting import format_ts, format_value_summary
-from statehouse.models.events import format_metadata
-
-if TYPE_CHECKING:
-    from statehouse.models.history import FieldBlame, KeyVersion
+from statehouse.formatting import format_metadata, format_ts, format_value_summary
+from statehouse.models.history import FieldBlame, KeyVersion
 
 
 @command("agent", "key")
-@click.option("--newest-first", is_flag=True, help="From the last version back to the first.")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="So many versions; 0: all.")
-def history(settings: Settings, agent: str, key: str, newest_first: bool, limit: int) -> None:
-    """Show every version of KEY of AGENT. With when, who and why; deletes too."""
-    versions = settings.client.history(agent, key, reverse=newest_first, limit=limit or None)
-    if not output.each(versions if settings.json else (_text(agent, one) for one in versions)):
+@click.option("--reverse", is_flag=True, help="List the newest version first.")
+@click.option(
+    "--limit", type=click.IntRange(min=0), default=0, help="Maximum number of versions; 0 for all."
+)
+def history(settings: Settings, agent: str, key: str, reverse: bool, limit: int) -> None:
+    """Show every version of KEY of AGENT, including deletes."""
+    versions = settings.client.history(agent, key, reverse=reverse, limit=limit or None)
+    if not output.stream(
+        versions if settings.json else (_format_version(agent, version) for version in versions)
+    ):
         output.fail(f"Key not found: agent {agent!r} never had {key!r}")
 
 
-def _text(agent: str, version: KeyVersion) -> str:
+def _format_version(agent: str, version: KeyVersion) -> str:
     parts = [f"v={version.version}", f"ts={version.commit_ts}", format_ts(version.committed_at)]
     if version.agent_id != agent:
         parts.append(f"agent={version.agent_id}")
     if version.trimmed:
-        parts.append("(trimmed, and all up to the next one)")
+        parts.append("(trimmed, up to the next version listed)")
     elif version.erased:
         parts.append("(erased)")
     else:
@@ -50,9 +51,9 @@ def _text(agent: str, version: KeyVersion) -> str:
 
 
 @command("agent")
-@at_option("The state as it was")
+@at_option("Use the state at this point")
 @prefix_option
-@click.option("--no-fields", is_flag=True, help="Whole keys only, not the fields of objects.")
+@click.option("--no-fields", is_flag=True, help="Do not break objects down by field.")
 def blame(settings: Settings, agent: str, at: Point | None, prefix: str, no_fields: bool) -> None:
     """Show which commit set each key and field of AGENT."""
     keys = settings.client.blame(agent, at, prefix=prefix, fields=not no_fields)
@@ -63,39 +64,43 @@ def blame(settings: Settings, agent: str, at: Point | None, prefix: str, no_fiel
     if keys and not settings.json:
         output.table(("KEY", "VERSION", "COMMIT_TS", "WHEN", "ACTOR", "REASON"), rows)
     else:
-        beginning = f" beginning with {prefix!r}" if prefix else ""
-        settings.show(keys, f"Agent {agent!r} has no keys{beginning} there.")
+        matching = f" with prefix {prefix!r}" if prefix else ""
+        settings.show(keys, f"Agent {agent!r} has no keys{matching} at that point.")
 
 
 def _row(name: str, setter: KeyVersion | FieldBlame) -> tuple[object, ...]:
-    moment = format_ts(setter.committed_at)
+    timestamp = format_ts(setter.committed_at)
     is_trimmed = not setter.txn_id
-    who = ("", "trimmed") if is_trimmed else (setter.metadata.actor, setter.metadata.reason)
-    return (name, setter.version, setter.commit_ts, moment, *who)
+    attribution = ("", "trimmed") if is_trimmed else (setter.metadata.actor, setter.metadata.reason)
+    return (name, setter.version, setter.commit_ts, timestamp, *attribution)
 
 
 @command("agent", "key")
-@at_option("The value as it was")
+@at_option("Explain the value at this point")
 @version_option
 @click.option(
-    "--limit", type=click.IntRange(min=1), default=1000, show_default=True, help="Commits shown."
+    "--limit",
+    type=click.IntRange(min=1),
+    default=1000,
+    show_default=True,
+    help="Maximum number of commits.",
 )
 def explain(settings: Settings, agent: str, key: str, **options: Any) -> None:
-    """Show what led to the value of KEY of AGENT.
+    """Show the provenance of the value of KEY of AGENT.
 
-    A tree: the commit that set it, what that had read, what caused it, and so on back to the roots.
-    A commit that led to several others is shown once.
+    Prints a tree: the commit that wrote the value, then recursively the commits that it read from
+    or was caused by. Each commit is expanded once.
     """
     check_one_point(options)
     explanation = settings.client.explain(agent, key, **options)
     if explanation.root is not None or settings.json:
         settings.show(explanation, "\n".join(explanation.tree()))
     if explanation.root is None:
-        output.fail(f"Key not found: agent {agent!r} has no {key!r} there")
+        output.fail(f"Key not found: agent {agent!r} has no {key!r} at that point")
 
 
-class Trouble(click.ClickException):
-    """An error under --exit-code, where 1 means a difference."""
+class DiffError(click.ClickException):
+    """An error with `--exit-code`, where code 1 is reserved for "differences found"."""
 
     exit_code = 2
 
@@ -103,44 +108,47 @@ class Trouble(click.ClickException):
 @command("agent")
 @click.argument("a", type=point, required=False)
 @click.argument("b", type=point, required=False)
-@click.option("--with", "other", help="Compare with this agent: A is of AGENT, B is of OTHER.")
+@click.option("--with", "other", metavar="OTHER", help="Compare AGENT at A with OTHER at B.")
 @prefix_option
-@click.option("--exit-code", is_flag=True, help="As diff(1): 0 equal, 1 not, 2 for trouble.")
+@click.option("--exit-code", is_flag=True, help="Exit like diff(1): 0 same, 1 different, 2 error.")
 def diff(settings: Settings, agent: str, exit_code: bool, **options: Any) -> None:
     """Compare two points of AGENT, or two agents.
 
-    A and B are each a commit_ts, a time, or a label; without B, A is compared with now. Added keys
-    are marked +, removed ones -, changed ones ~, with the fields that changed.
+    A and B are each a commit_ts, a timestamp or a label. B defaults to now. Keys are marked + if
+    added, - if removed, and ~ if changed, followed by the fields that changed.
     """
     if options["a"] is None and options["other"] is None:
-        raise click.UsageError("give a point to compare with, or another agent by --with")
+        raise click.UsageError("pass a point to compare with, or another agent with --with")
     try:
         changes = settings.client.diff(agent, **options)
         if not changes:
-            settings.check_known(agent)
+            settings.require_agent(agent)
     except StatehouseError as error:
         if exit_code:
-            raise Trouble(output.plain(str(error))) from error
+            raise DiffError(output.escape(str(error))) from error
         raise
     if changes or settings.json:
         settings.show(changes, "\n".join(changes.lines()))
     else:
-        output.note("nothing differs")
+        output.note("no differences")
     if changes and exit_code:
         raise click.exceptions.Exit(1)
 
 
 @click.group()
 def label() -> None:
-    """Name points of an agent's history. A name can stand wherever a commit_ts can."""
+    """Manage named points in an agent's history.
+
+    A label can be used wherever a commit_ts is accepted.
+    """
 
 
 @command("agent", "name", group=label, name="set")
-@at_option("The point to name; now, if it is left out")
+@at_option("Label this point instead of now")
 @reason_option
 def set_label(settings: Settings, agent: str, name: str, at: Point | None) -> None:
-    """Name a point of AGENT. A label that exists moves; its history keeps the old point."""
-    commit_ts = settings.client.label(agent, name, at, **settings.about)
+    """Create or move the label NAME of AGENT."""
+    commit_ts = settings.client.label(agent, name, at, **settings.metadata)
     document = {"agent_id": agent, "name": name, "commit_ts": commit_ts}
     settings.show(document, f"{name} is commit_ts {commit_ts}")
 
@@ -152,14 +160,14 @@ def list_labels(settings: Settings, agent: str) -> None:
         ("NAME", "COMMIT_TS", "SET"),
         settings.client.list_labels(agent),
         lambda label: (label.name, label.commit_ts, format_ts(label.set_at_time)),
-        nothing=f"Agent {agent!r} has no labels.",
+        empty=f"Agent {agent!r} has no labels.",
     )
 
 
 @command("agent", "name", group=label)
 @reason_option
 def delete(settings: Settings, agent: str, name: str) -> None:
-    """Delete the label NAME of AGENT; its history stays."""
-    settings.client.delete_label(agent, name, **settings.about)
+    """Delete the label NAME of AGENT."""
+    settings.client.delete_label(agent, name, **settings.metadata)
     document = {"agent_id": agent, "name": name, "deleted": True}
     settings.show(document, f"deleted label {name}")

@@ -1,8 +1,8 @@
-"""Writes and reads the files of `dump --history`: events with their proofs.
+"""The file format of `dump --history`: events with their proofs, as JSON Lines.
 
-Lines of JSON: a header that says what it is and where history stood, one event a line, and an end
-that says how many there are, so that a file cut short is noticed. A value's stored bytes stand
-beside it only where they are not how this client would write the value.
+The first line is a header with the agent and the chain head. Each event has one line. The last line
+holds the event count, so that truncation is detected. A value's stored bytes are included only if
+they differ from this client's encoding of the value.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from statehouse._verify import leaves_out
 from statehouse.models.diff import same
@@ -23,12 +24,9 @@ from statehouse.models.events import (
     Proof,
     ReplayEvent,
 )
+from statehouse.models.history import Head
+from statehouse.models.proofs import leaves_out
 from statehouse.models.state import bytes_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse.models.history import Head
 
 KIND = "statehouse history"
 FORMAT = 2
@@ -36,8 +34,8 @@ _FORMATS = (1, FORMAT)
 """Release 0.1.0 wrote format 1, which has no salts."""
 
 
-class FileError(ValueError):
-    """The file is not what `dump --history` writes; the text says where and why."""
+class HistoryFileError(ValueError):
+    """The file is not valid `dump --history` output."""
 
 
 class Header(NamedTuple):
@@ -52,7 +50,7 @@ class Header(NamedTuple):
 def write(
     file: IO[str], namespace: str, agent_id: str, head: Head, events: Iterable[ReplayEvent]
 ) -> int:
-    """Writes the events, replayed with_proof up to the head; returns how many there are."""
+    """Write events that were replayed with proofs up to `head`. Return their number."""
     scope = {"namespace": namespace, "agent_id": agent_id}
     _write_line(file, {"kind": KIND, "format": FORMAT, **scope, "head": head.to_dict()})
     count = 0
@@ -64,25 +62,27 @@ def write(
 
 
 def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
-    """The header, and the events one by one; FileError for what is no such file."""
+    """Return the header and an iterator of events. Either step may raise HistoryFileError."""
     try:
         header = _parse(1, next(iter(file), ""))
-    except FileError as error:
-        raise FileError(f"{error}; it is not what `statehousectl dump --history` writes") from None
+    except HistoryFileError as error:
+        raise HistoryFileError(
+            f"{error}; expected output of `statehousectl dump --history`"
+        ) from None
     if header.get("kind") != KIND:
-        raise FileError("it is not a history: write one with `statehousectl dump --history`")
+        raise HistoryFileError("not a history file; create one with `statehousectl dump --history`")
     if header.get("format") not in _FORMATS:
-        raise FileError(
-            f"it has format {header.get('format')!r}, and this program reads 1 and {FORMAT}: use "
+        raise HistoryFileError(
+            f"unsupported format {header.get('format')!r}, expected 1 or {FORMAT}; use "
             "the release that wrote it"
         )
     try:
         head = header["head"]
-        place = (head["commit_ts"], head["chain_hash"])
-        namespace, agent_id = (_fact(header, name, str) for name in ("namespace", "agent_id"))
-        return Header(namespace, agent_id, *place), _events(file, header)
+        position = (head["commit_ts"], head["chain_hash"])
+        namespace, agent_id = (_field(header, name, str) for name in ("namespace", "agent_id"))
+        return Header(namespace, agent_id, *position), _events(file, header)
     except (KeyError, TypeError) as error:
-        raise FileError(f"line 1 is no header: {error!r}") from None
+        raise HistoryFileError(f"line 1 is not a valid header: {error!r}") from None
 
 
 def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
@@ -93,34 +93,34 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
         row = _parse(number, line)
         if "end" in row:
             if row["end"] != count:
-                raise FileError(f"it should hold {row['end']} events, and holds {count}")
+                raise HistoryFileError(f"expected {row['end']} events, found {count}")
             if next(iter(file), ""):
-                raise FileError(f"line {number} is the end, and more lines follow")
+                raise HistoryFileError(f"unexpected data after the end marker on line {number}")
             agent_id = header["agent_id"]
-            for stranger in _strangers(agent_id, named, parents):
-                raise FileError(f"it is not of agent {agent_id!r}: it tells of {stranger!r}")
+            for other in _unrelated_agents(agent_id, named, parents):
+                raise HistoryFileError(f"the history of agent {agent_id!r} has events of {other!r}")
             return
         try:
-            event = _event_of(row, header)
+            event = _event_from_dict(row, header)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise FileError(f"line {number} is no event: {error!r}") from None
+            raise HistoryFileError(f"line {number} is not a valid event: {error!r}") from None
         for operation in event.operations:
             named.add(operation.agent_id)
             if isinstance(operation.mark, ForkChange):
                 parents[operation.agent_id] = str(operation.mark.parent_id)
         if leaves_out(event):
-            raise FileError(f"line {number} leaves out a part of commit {event.commit_ts}")
+            raise HistoryFileError(f"line {number} omits part of commit {event.commit_ts}")
         yield event
         count += 1
-    raise FileError(f"it is cut short after {count} events")
+    raise HistoryFileError(f"the file is truncated after {count} events")
 
 
-def _strangers(agent_id: str, named: set[str], parents: dict[str, str]) -> list[str]:
-    """The agents that are neither that one nor its ancestors."""
-    line = {agent_id}
-    while (agent_id := parents.get(agent_id, agent_id)) not in line:
-        line.add(agent_id)
-    return sorted(named - line)
+def _unrelated_agents(agent_id: str, named: set[str], parents: dict[str, str]) -> list[str]:
+    """Return the agents in `named` that are neither `agent_id` nor its ancestors."""
+    lineage = {agent_id}
+    while (agent_id := parents.get(agent_id, agent_id)) not in lineage:
+        lineage.add(agent_id)
+    return sorted(named - lineage)
 
 
 def _write_line(file: IO[str], row: dict[str, Any]) -> None:
@@ -131,13 +131,13 @@ def _parse(number: int, line: str) -> dict[str, Any]:
     try:
         row = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise FileError(f"line {number} is not JSON: {error}") from None
+        raise HistoryFileError(f"line {number} is not JSON: {error}") from None
     if not isinstance(row, dict):
-        raise FileError(f"line {number} is no object")
+        raise HistoryFileError(f"line {number} is not a JSON object")
     return row
 
 
-# -- One event, there and back
+# -- Event encoding and decoding
 
 
 def _event_to_dict(event: ReplayEvent) -> dict[str, Any]:
@@ -145,11 +145,11 @@ def _event_to_dict(event: ReplayEvent) -> dict[str, Any]:
         raise ValueError(f"event {event.commit_ts} was replayed without its proof")
     proof = event.proof
     operations = zip(event.operations, proof.stored, proof.salts, strict=True)
-    facts = event.to_dict()
-    # Each operation has its own: the early ones of a fork are of its ancestors.
-    del facts["namespace"], facts["agent_id"]
+    fields = event.to_dict()
+    # Each operation carries its own scope, because a fork's early events belong to its ancestors.
+    del fields["namespace"], fields["agent_id"]
     return {
-        **facts,
+        **fields,
         "operations": [_operation_to_dict(*operation) for operation in operations],
         "previous_hash": proof.previous_hash.hex(),
         "body": _base64(proof.body),
@@ -157,31 +157,31 @@ def _event_to_dict(event: ReplayEvent) -> dict[str, Any]:
 
 
 def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) -> dict[str, Any]:
-    facts = operation.to_dict(scope=True)
+    fields = operation.to_dict(scope=True)
     if (
         operation.mark is None
         and not operation.deleted
         and not operation.erased
         and stored != bytes_of(operation.value)
     ):
-        facts["stored"] = _base64(stored or b"")
+        fields["stored"] = _base64(stored or b"")
     if salt:
-        facts["salt"] = salt.hex()
-    return facts
+        fields["salt"] = salt.hex()
+    return fields
 
 
-def _event_of(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent:
+def _event_from_dict(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent:
     metadata = dict(row["metadata"])
     metadata["caused_by"] = tuple(metadata.get("caused_by", ()))
-    operations = [_operation_of(operation) for operation in row["operations"]]
-    moment = row["committed_at"]
+    operations = [_operation_from_dict(operation) for operation in row["operations"]]
+    committed_at = row["committed_at"]
     return ReplayEvent(
         txn_id=row["txn_id"],
-        commit_ts=_fact(row, "commit_ts", int),
+        commit_ts=_field(row, "commit_ts", int),
         operations=[operation for operation, _ in operations],
         namespace=header["namespace"],
         agent_id=header["agent_id"],
-        committed_at=datetime.fromisoformat(moment) if moment else None,
+        committed_at=datetime.fromisoformat(committed_at) if committed_at else None,
         metadata=Metadata(**metadata),
         hash=bytes.fromhex(row["hash"]),
         proof=Proof(
@@ -193,17 +193,17 @@ def _event_of(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent:
     )
 
 
-def _operation_of(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
-    """The operation, and its value's stored bytes."""
-    scope = {name: _fact(row, name, str) for name in ("namespace", "agent_id")}
-    version = _fact(row, "version", int)
+def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
+    """Decode an operation, and return it with the stored bytes of its value."""
+    scope = {name: _field(row, name, str) for name in ("namespace", "agent_id")}
+    version = _field(row, "version", int)
     if "mark" in row:
-        facts = dict(row["mark"])
-        mark = CHANGE_TYPES[facts.pop("kind")](**facts)
+        fields = dict(row["mark"])
+        mark = CHANGE_TYPES[fields.pop("kind")](**fields)
         return Operation("", None, version, mark=mark, **scope), None
-    key, raw, erased = _fact(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
+    key, raw, erased = _field(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
     if row["value"] is not None and (raw is not None or row["deleted"] or erased):
-        raise ValueError(f"the value of {key!r} is given twice, or deleted, or erased")
+        raise ValueError(f"{key!r} has a value but is also binary, deleted or erased")
     if erased:
         return Operation(key, None, version, erased=True, **scope), None
     value = row["value"] if raw is None else _bytes(raw)
@@ -213,13 +213,13 @@ def _operation_of(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
         return operation, None
     stored = _bytes(row["stored"]) if "stored" in row else bytes_of(value)
     if "stored" in row and not same(json.loads(stored), value):
-        raise ValueError(f"the value of {operation.key!r} is not what is stored")
+        raise ValueError(f"the value of {operation.key!r} does not match its stored bytes")
     return operation, stored
 
 
-def _fact(row: dict[str, Any], name: str, kind: type) -> Any:
+def _field(row: dict[str, Any], name: str, kind: type) -> Any:
     if type(row[name]) is not kind:
-        raise TypeError(f"its {name} is {row[name]!r:.40}")
+        raise TypeError(f"invalid {name}: {row[name]!r:.40}")
     return row[name]
 
 

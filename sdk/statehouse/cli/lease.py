@@ -1,4 +1,4 @@
-"""`lease list` and `lease end`: who holds what, and an end to it."""
+"""The `lease` commands."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from statehouse.formatting import format_ts
 
 @click.group()
 def lease() -> None:
-    """Show leases and claims, and end those of holders that hang."""
+    """List and revoke leases and claims."""
 
 
 @command(group=lease, name="list")
 @click.argument("agent", required=False)
 def list_leases(settings: Settings, agent: str | None) -> None:
-    """List who holds what now: of AGENT, or of the whole namespace."""
+    """List the active leases of AGENT, or of the whole namespace."""
     settings.show_table(
         ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT_TS"),
         settings.client.list_leases(agent),
@@ -28,18 +28,18 @@ def list_leases(settings: Settings, agent: str | None) -> None:
             format_ts(held.committed_at),
             held.commit_ts,
         ),
-        nothing="Nobody holds a lease.",
+        empty="No active leases.",
     )
 
 
 @command("agent", group=lease)
 @click.argument("name", default="")
 @reason_option
-def end(settings: Settings, agent: str, name: str) -> None:
-    """End the lease NAME of AGENT, or without a NAME its claim.
+def revoke(settings: Settings, agent: str, name: str) -> None:
+    """Revoke the lease NAME of AGENT, or its claim if NAME is omitted.
 
-    The holder is not asked: what it writes from then on with the lease is refused.
+    The holder is not notified. Its later writes that require the lease are rejected.
     """
-    commit_ts = settings.client.revoke_lease(agent, name, **settings.about)
+    commit_ts = settings.client.revoke_lease(agent, name, **settings.metadata)
     document = {"agent_id": agent, "name": name, "commit_ts": commit_ts}
-    settings.show(document, f"ended {name or 'the claim'}")
+    settings.show(document, f"revoked {name or 'the claim'}")

@@ -1,7 +1,6 @@
-"""Runs `statehousectl`: common options, the list of commands, errors and exit codes.
+"""The root command: global options, lazy loading of subcommands, and exit codes.
 
-Exit codes: 0 done; 1 it failed, or there is no such thing; 2 wrong usage; 130 ended by Ctrl-C;
-141 the reader of the output went away.
+Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted; 141 broken pipe.
 """
 
 from __future__ import annotations
@@ -9,68 +8,55 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from statehouse import config
+from statehouse import __version__, config
+from statehouse._extras import MissingDependencyError
 from statehouse.cli import output
 from statehouse.cli.settings import OUTPUTS, Settings
 from statehouse.errors import StatehouseError
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 EXIT_INTERRUPTED = 130
-EXIT_READER_GONE = 141
+EXIT_BROKEN_PIPE = 141
 
-_MODULES = {
-    "cluster": "health version cluster",
-    "doctor": "doctor",
-    "console": "console",
-    "state": "get keys agents namespaces",
-    "activity": "recent-agents recent-runs activity",
-    "writing": "put create append add delete revert restore",
-    "retention": "erase remove-agent retention",
-    "replay": "replay tail inspect",
-    "watch": "watch cursor",
-    "history": "history blame explain diff label",
-    "fork": "fork lineage merge",
-    "verify": "verify",
-    "dump": "dump load",
-    "backup": "backup",
-    "cert": "secure",
-    "access": "access",
-    "proxy": "proxy",
-    "lease": "lease",
+# Help sections in order. Each lists "module:command"; a command's function has the same name.
+_SECTIONS = {
+    "Cluster": "cluster:health cluster:version cluster:cluster doctor:doctor console:console",
+    "Read": "state:get state:keys state:agents state:namespaces activity:recent-agents "
+    "activity:recent-runs activity:activity",
+    "Write": "state:put state:create state:append state:increment state:delete lease:lease",
+    "Undo, erasure and retention": "state:revert state:rollback retention:erase "
+    "retention:remove-agent retention:retention",
+    "History": "replay:replay replay:tail replay:inspect watch:watch watch:cursor history:history "
+    "history:blame history:explain history:diff history:label",
+    "Forks": "fork:fork fork:lineage fork:merge",
+    "Integrity and backup": "verify:verify dump:dump dump:load backup:backup",
+    "Security": "cert:cert auth:user auth:role auth:token auth:access auth:audit proxy:proxy",
 }
-COMMANDS = {name: module for module, names in _MODULES.items() for name in names.split()}
-"""The module of each command, in the order of the help page."""
-HEADINGS = {
-    "health": "The cluster",
-    "get": "Read",
-    "put": "Write",
-    "revert": "Take back and forget",
-    "replay": "History",
-    "fork": "Forks",
-    "verify": "Check and keep",
-    "secure": "Who may do what",
+COMMANDS = {
+    name: (section, module)
+    for section, entries in _SECTIONS.items()
+    for module, name in (entry.split(":") for entry in entries.split())
 }
-"""Of the help page, by the first command below each."""
-MEANT = {
+"""The help section and the module of each command."""
+_SUGGESTIONS = {
     "set": "put",
     "ls": "keys",
     "list": "keys",
     "rm": "delete",
+    "add": "increment",
     "log": "replay",
     "status": "cluster status",
 }
-"""What other tools call some commands."""
+"""Command names that users know from other tools, and our equivalents."""
 
 
 class LazyGroup(click.Group):
-    """A group that imports a command's module when the command runs."""
+    """A group that imports a command's module only when the command is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -78,7 +64,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = importlib.import_module(f"statehouse.cli.{COMMANDS[cmd_name]}")
+        _, module_name = COMMANDS[cmd_name]
+        module = importlib.import_module(f"statehouse.cli.{module_name}")
         command: click.Command = getattr(module, cmd_name.replace("-", "_"))
         return command
 
@@ -87,46 +74,34 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
         if not (name in COMMANDS or name.startswith("-") or ctx.resilient_parsing):
-            near = [MEANT[name]] if name in MEANT else get_close_matches(name, COMMANDS, 1)
-            if near:
-                ctx.fail(f"No such command {name!r}. Did you mean {near[0]!r}?")
+            similar = next(iter(get_close_matches(name, COMMANDS, 1)), None)
+            if suggestion := _SUGGESTIONS.get(name, similar):
+                ctx.fail(f"No such command {name!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        sections: list[tuple[str, list[tuple[str, str]]]] = []
+        rows: dict[str, list[tuple[str, str]]] = {section: [] for section in _SECTIONS}
         name_width = max(map(len, COMMANDS))
         limit = formatter.width - name_width - 4
-        for name in COMMANDS:
-            if name in HEADINGS:
-                sections.append((HEADINGS[name], []))
-            command = self.get_command(ctx, name)
-            if command is not None:
-                sections[-1][1].append((name, command.get_short_help_str(limit)))
-        for heading, rows in sections:
-            with formatter.section(heading):
-                formatter.write_dl([(name.ljust(name_width), text) for name, text in rows])
+        for name, (section, _) in COMMANDS.items():
+            if command := self.get_command(ctx, name):
+                rows[section].append((name.ljust(name_width), command.get_short_help_str(limit)))
+        for section in _SECTIONS:
+            with formatter.section(section):
+                formatter.write_dl(rows[section])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             result = super().invoke(ctx)
             sys.stdout.flush()
         except BrokenPipeError:
-            # What is still buffered has no reader either: the interpreter must not try at exit.
+            # Keep the interpreter from flushing buffered output to the closed pipe at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            ctx.exit(EXIT_READER_GONE)
-        except (StatehouseError, OSError) as error:
-            # A message may quote names from the cluster.
-            raise click.ClickException(output.plain(str(error)) or type(error).__name__) from error
+            ctx.exit(EXIT_BROKEN_PIPE)
+        except (StatehouseError, MissingDependencyError, OSError) as error:
+            # The message may contain names that came from the cluster.
+            raise click.ClickException(output.escape(str(error)) or type(error).__name__) from error
         return result
-
-
-def _show_version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
-    if wanted and not context.resilient_parsing:
-        # Looking for it takes a while, which other commands do not spend.
-        from statehouse.cli import doctor
-
-        click.echo(f"statehousectl {doctor.version()}")
-        context.exit()
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -135,21 +110,25 @@ def _show_version(context: click.Context, _: click.Parameter, wanted: bool) -> N
     "--url",
     "url",
     envvar=["STATEHOUSE_URL", "STATEHOUSE_ADDR"],
-    help="Nodes of the cluster, host:port, separated by commas; else those of the credentials, or "
-    f"{config.DEFAULT_URL} [env: STATEHOUSE_URL].",
+    show_envvar=True,
+    metavar="HOST:PORT[,...]",
+    help="Cluster endpoints. Defaults to those in the credentials file, then to "
+    f"{config.DEFAULT_URL}.",
 )
 @click.option(
     "--credentials",
     type=click.Path(dir_okay=False),
     envvar="STATEHOUSE_CREDENTIALS",
-    help="What `statehousectl secure` made for you [env: STATEHOUSE_CREDENTIALS].",
+    show_envvar=True,
+    help="Credentials file from `cert user` or `token create`.",
 )
 @click.option(
     "--namespace",
     envvar="STATEHOUSE_NAMESPACE",
     default=config.DEFAULT_NAMESPACE,
     show_default=True,
-    help="The namespace [env: STATEHOUSE_NAMESPACE].",
+    show_envvar=True,
+    help="Namespace to use.",
 )
 @click.option(
     "--timeout",
@@ -158,7 +137,9 @@ def _show_version(context: click.Context, _: click.Parameter, wanted: bool) -> N
     envvar="STATEHOUSE_TIMEOUT",
     default=config.DEFAULT_TIMEOUT_S,
     show_default=True,
-    help="Seconds to wait for an answer, all attempts together [env: STATEHOUSE_TIMEOUT].",
+    show_envvar=True,
+    metavar="SECONDS",
+    help="Timeout for each request, including retries.",
 )
 @click.option(
     "-o",
@@ -166,15 +147,12 @@ def _show_version(context: click.Context, _: click.Parameter, wanted: bool) -> N
     type=click.Choice(OUTPUTS),
     default="table",
     show_default=True,
-    help="For people, or for programs: one JSON document, or JSON lines for events.",
+    help="Output format. json prints one document, or JSON Lines for event streams.",
 )
-@click.option(
-    "--version",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_show_version,
-    help="Print this program's version; `version` asks the cluster for its own.",
+@click.version_option(
+    __version__,
+    message="%(prog)s %(version)s",
+    help="Show the client version and exit. `version` shows the server's.",
 )
 @click.pass_context
 def cli(
@@ -187,13 +165,13 @@ def cli(
 ) -> None:
     """Read, write, replay and administer a Statehouse cluster.
 
-    Exit codes: 0 done; 1 failed or not found; 2 wrong usage; 130 ended by Ctrl-C.
+    Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted.
     """
     context.obj = Settings(url, credentials, namespace, timeout_s, output)
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Runs one command line and returns its exit code; errors are one sentence on stderr."""
+    """Run one command line and return its exit code. Errors are printed to stderr."""
     try:
         code = cli.main(list(arguments), prog_name="statehousectl", standalone_mode=False)
     except click.ClickException as error:
@@ -205,16 +183,16 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def main() -> None:
-    """The console script `statehousectl`."""
-    # Who starts it may have closed them.
+    """Run the `statehousectl` console script."""
+    # The parent process may have closed these streams.
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115  # to the end
+            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115  # stays open until exit
     code = run(sys.argv[1:])
     try:
         sys.stdout.flush()
         sys.stderr.flush()
     except BrokenPipeError:
-        code = EXIT_READER_GONE
-    # A usual exit frees every object first, which takes as long as many a command.
+        code = EXIT_BROKEN_PIPE
+    # Skip interpreter teardown, which takes as long as a typical command.
     os._exit(code)

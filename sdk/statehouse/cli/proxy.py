@@ -1,18 +1,15 @@
-"""`proxy`: let clients that cannot encrypt reach a cluster that wants it."""
+"""The `proxy` command: a local plaintext endpoint for clients without TLS support."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from statehouse.cli import output
-
-if TYPE_CHECKING:
-    from statehouse.cli.settings import Settings
+from statehouse.cli.settings import Settings
 
 
 @click.command()
@@ -21,21 +18,22 @@ if TYPE_CHECKING:
     "path",
     type=click.Path(dir_okay=False, path_type=Path),
     required=True,
-    help="Where to listen: a file that only your user may open.",
+    help="Unix socket to listen on. Only your user can connect to it.",
 )
 @click.pass_obj
 def proxy(settings: Settings, path: Path) -> None:
-    """Pass calls on with your credentials, until Ctrl-C.
+    """Proxy a local socket to the cluster, with your credentials.
 
-    For the published v1 client, which cannot encrypt: give it unix:PATH as its address.
+    Use it for the v1 client, which does not support TLS: set its address to unix:PATH. Runs until
+    interrupted.
     """
     from statehouse._transport.proxy import Proxy
 
     if path.exists() and not path.is_socket():
-        raise click.ClickException(f"{path} is there already, and no socket: give another name")
+        raise click.ClickException(f"{path} exists and is not a socket; choose another path")
     if _is_in_use(path):
-        raise click.ClickException(f"somebody listens at {path} already")
-    output.line(f"clients connect to unix:{path.absolute()}")
+        raise click.ClickException(f"{path} is already in use by another process")
+    output.line(f"listening on unix:{path.absolute()}")
 
     async def serve() -> None:
         await Proxy(settings.client._config).serve(str(path))
@@ -44,6 +42,6 @@ def proxy(settings: Settings, path: Path) -> None:
 
 
 def _is_in_use(path: Path) -> bool:
-    """Whether a process listens there; the file alone may be left over."""
+    """Return whether a process is listening on the socket; the file may be stale."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0

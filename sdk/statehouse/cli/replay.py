@@ -1,8 +1,12 @@
-"""`replay`, `tail` and `inspect`: show the events of an agent."""
+"""The `replay`, `tail` and `inspect` commands."""
 
 from __future__ import annotations
 
+import json
+import sys
 from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -18,12 +22,22 @@ from statehouse.cli.settings import (
     start_option,
     verbose_option,
 )
-from statehouse.cli.stepping import Walk, step_through
-from statehouse.models.events import replay_state
+from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.formatting import format_ts, format_value_summary
+from statehouse.models.diff import ABSENT, json_diff
+from statehouse.models.events import Operation, ReplayEvent, replay_state
 from statehouse.models.state import state_hash
 
 if TYPE_CHECKING:
-    from statehouse.models.events import ReplayEvent
+    from statehouse._sync.client import Statehouse
+
+
+STEP_HELP = """\
+n, Enter  next event              p        previous event
+g POINT   go to the first event at or after a commit_ts, timestamp or label
+s         show the state          s KEY    show one key in full
+q         quit                    h        show this help"""
+
 
 TAIL_ENTRIES = 10
 INSPECT_KEYS_SHOWN = 10
@@ -32,21 +46,23 @@ INSPECT_EVENTS_SHOWN = 5
 
 @command("agent")
 @start_option
-@click.option("--end-ts", "--until", "end_ts", type=point, help="Up to this point, itself too.")
+@click.option("--end-ts", "--until", "end_ts", type=point, help="End at this point (inclusive).")
 @click.option("--run", "run_id", default="", help="Only the commits of this run.")
 @click.option(
     "--limit",
     type=click.IntRange(min=0),
     default=0,
-    help="The number of operations (events with JSON); 0: all.",
+    help="Maximum number of operations (events with JSON output); 0 for no limit.",
 )
-@click.option("--with-reads", is_flag=True, help="Tell what each transaction had read.")
-@click.option("--with-before", is_flag=True, help="Tell what each key held before.")
+@click.option("--with-reads", is_flag=True, help="Include the keys that each transaction read.")
+@click.option("--with-before", is_flag=True, help="Include the previous value of each key.")
 @preview_option
 @verbose_option
-@click.option("--json", "as_json", is_flag=True, help="The same as -o json: one event a line.")
-@click.option("--step", is_flag=True, help="One event at a time, forward and back; h tells how.")
-@click.option("--verify", is_flag=True, help="Rebuild the state from the events and compare it.")
+@click.option("--json", "as_json", is_flag=True, help="Same as -o json: one event per line.")
+@click.option("--step", is_flag=True, help="Step through the events interactively; h shows help.")
+@click.option(
+    "--verify", is_flag=True, help="Rebuild the state from events and compare it with the server's."
+)
 def replay(
     settings: Settings,
     agent: str,
@@ -62,51 +78,51 @@ def replay(
 ) -> None:
     """Show the events of AGENT in commit order.
 
-    A point is a commit_ts, a time in ISO 8601, or a label.
+    A POINT is a commit_ts, an ISO 8601 timestamp or a label.
     """
     if step and verify:
-        raise click.UsageError("--step and --verify exclude each other")
+        raise click.UsageError("--step and --verify are mutually exclusive")
     if limit and (step or verify):
-        raise click.UsageError("--limit goes with neither --step nor --verify")
+        raise click.UsageError("--limit cannot be used with --step or --verify")
     if verify and (start_ts or run_id):
         raise click.UsageError(
-            "--verify needs the events from the first on: leave out --start-ts and --run"
+            "--verify needs all events from the beginning; omit --start-ts and --run"
         )
     if as_json:
         settings.output = "json"
     if verify:
         _verify(settings, agent, end_ts)
     elif step:
-        step_through(settings, Walk(settings.client, agent, start_ts, end_ts, run_id))
+        _step_through(settings, _EventRange(settings.client, agent, start_ts, end_ts, run_id))
     else:
-        # Each event has an operation at least, so this many events are enough.
-        most = limit or None
+        # Every event has at least one operation, so `limit` events are enough.
+        maximum = limit or None
         events = settings.client.replay(
-            agent, start_ts, end_ts, limit=most, run_id=run_id, **options
+            agent, start_ts, end_ts, limit=maximum, run_id=run_id, **options
         )
-        shown = output.each(islice(settings.entries(events, verbose), most))
+        shown = output.stream(islice(settings.entries(events, verbose), maximum))
         if not shown and not settings.json:
-            output.line(f"Agent {agent!r} has no events there.")
+            output.line(f"Agent {agent!r} has no events in that range.")
 
 
 def _verify(settings: Settings, agent: str, end: Point | None) -> None:
-    """Rebuilds the state from its events and compares it with the cluster's."""
-    theirs = settings.client.snapshot(agent, at=end)
-    if not theirs.records:
-        settings.check_known(agent)
-    ours = replay_state(settings.client.replay(agent, end_ts=theirs.commit_ts))
-    replayed, kept = state_hash(ours).hex(), state_hash(theirs).hex()
-    commit_ts, keys = theirs.commit_ts, len(theirs.records)
-    if replayed == kept or settings.json:
+    """Rebuild the state from events and compare its hash with that of the stored state."""
+    snapshot = settings.client.snapshot(agent, at=end)
+    if not snapshot.records:
+        settings.require_agent(agent)
+    rebuilt = replay_state(settings.client.replay(agent, end_ts=snapshot.commit_ts))
+    replayed, stored = state_hash(rebuilt).hex(), state_hash(snapshot).hex()
+    commit_ts, keys = snapshot.commit_ts, len(snapshot.records)
+    if replayed == stored or settings.json:
         settings.show(
             {"agent_id": agent, "commit_ts": commit_ts, "keys": keys}
-            | {"ok": replayed == kept, "replayed_hash": replayed, "state_hash": kept},
-            f"the events give the state at commit_ts {commit_ts}: {keys} keys, state hash {kept}",
+            | {"ok": replayed == stored, "replayed_hash": replayed, "state_hash": stored},
+            f"replay matches the state at commit_ts {commit_ts}: {keys} keys, state hash {stored}",
         )
-    if replayed != kept:
+    if replayed != stored:
         raise click.ClickException(
-            f"replayed up to commit_ts {commit_ts}, the events of {agent!r} give state "
-            f"{replayed}, but the cluster has {kept}: run `statehousectl verify`"
+            f"replaying {agent!r} up to commit_ts {commit_ts} gives state hash "
+            f"{replayed}, but the cluster has {stored}; run `statehousectl verify`"
         )
 
 
@@ -117,26 +133,26 @@ def _verify(settings: Settings, agent: str, end: Point | None) -> None:
     type=click.IntRange(min=0),
     default=TAIL_ENTRIES,
     show_default=True,
-    help="The number of operations (events with JSON).",
+    help="Number of operations to show (events with JSON output).",
 )
-@click.option("-f", "--follow", is_flag=True, help="Show new events until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep showing new events until interrupted.")
 @verbose_option
 def tail(settings: Settings, agent: str, lines: int, follow: bool, verbose: bool) -> None:
-    """Show the last operations of AGENT; with -f, new ones too."""
-    # One event at least, even for -n 0: following starts after the last there is.
-    ending = list(settings.client.replay(agent, last=max(lines, 1)))
-    if not ending and not settings.json:
+    """Show the most recent operations of AGENT."""
+    # Fetch one event even for -n 0, because --follow resumes after the last event.
+    latest = list(settings.client.replay(agent, last=max(lines, 1)))
+    if not latest and not settings.json:
         output.note(f"Agent {agent!r} has no events yet.")
-    output.each(deque(settings.entries(ending, verbose), maxlen=lines))
+    output.stream(deque(settings.entries(latest, verbose), maxlen=lines))
     if follow:
-        after = ending[-1].commit_ts + 1 if ending else None
-        coming = settings.client.replay(agent, after, follow=True)
-        output.each(settings.entries(coming, verbose))
+        after = latest[-1].commit_ts + 1 if latest else None
+        new_events = settings.client.replay(agent, after, follow=True)
+        output.stream(settings.entries(new_events, verbose))
 
 
 @command("agent")
 def inspect(settings: Settings, agent: str) -> None:
-    """Sum up AGENT. Its keys, the number of its events, and the last ones."""
+    """Summarize the keys and recent events of AGENT."""
     snapshot = settings.client.snapshot(agent)
     recent: deque[ReplayEvent] = deque(maxlen=INSPECT_EVENTS_SHOWN)
     events = 0
@@ -161,3 +177,150 @@ def inspect(settings: Settings, agent: str) -> None:
     if recent:
         lines += ["Recent activity:", *(f"  {entry}" for entry in settings.entries(recent))]
     settings.show(document, "\n".join(lines))
+
+
+@dataclass(frozen=True, slots=True)
+class _EventRange:
+    """The events that `replay --step` visits."""
+
+    client: Statehouse
+    agent: str
+    start: Point | None
+    end: Point | None
+    run_id: str
+
+    def first(self, start: Point | None) -> ReplayEvent | None:
+        """Return the first event at or after `start`, if any."""
+        return self._fetch(start, self.end, limit=1)
+
+    def before(self, commit_ts: int) -> ReplayEvent | None:
+        """Return the last event before `commit_ts`, if any."""
+        return self._fetch(self.start, commit_ts - 1, last=1)
+
+    def _fetch(self, start: Point | None, end: Point | None, **count: Any) -> ReplayEvent | None:
+        return next(self.client.replay(self.agent, start, end, run_id=self.run_id, **count), None)
+
+
+def _step_through(settings: Settings, events: _EventRange) -> None:
+    """Show the first event, then read commands from stdin until `q` or EOF.
+
+    Only the current event is kept in memory. Every step queries the cluster, so the output is exact
+    for a history of any length, even while it grows.
+    """
+    current = events.first(events.start)
+    if current is None:
+        output.line(f"Agent {events.agent!r} has no events in that range.")
+        return
+    first_ts = current.commit_ts
+    _show_event(settings, events, current)
+    if _is_interactive(settings):
+        output.note(STEP_HELP)
+    for word, argument in _read_commands(settings):
+        target: ReplayEvent | None = None
+        match word:
+            case "" | "n":
+                target = events.first(current.commit_ts + 1)
+            case "p":
+                target = events.before(current.commit_ts)
+            case "g":
+                target = _seek(events, argument)
+                if target is not None and target.commit_ts < first_ts:
+                    target = events.first(first_ts)
+            case "s":
+                _show_state(settings, events, current, argument)
+            case "h":
+                output.note(STEP_HELP)
+            case _:
+                output.note(f"unknown command {word!r}; use n, p, g POINT, s, s KEY, q or h")
+        if target is not None:
+            current = target
+            _show_event(settings, events, current)
+        elif word in ("", "n", "p"):
+            output.note("this is the first event" if word == "p" else "this is the last event")
+
+
+def _read_commands(settings: Settings) -> Iterator[tuple[str, str]]:
+    # Invalid UTF-8 from a stray keystroke must not end the session.
+    stdin = click.open_file("-", encoding="utf-8", errors="replace")
+    while True:
+        if _is_interactive(settings):
+            click.echo("> ", err=True, nl=False)
+        line = stdin.readline()
+        word, _, argument = line.strip().partition(" ")
+        if not line or word == "q":
+            return
+        yield word, argument.strip()
+
+
+def _is_interactive(settings: Settings) -> bool:
+    return sys.stdin.isatty() and not settings.json
+
+
+def _seek(events: _EventRange, argument: str) -> ReplayEvent | None:
+    try:
+        target = events.first(point(argument))
+    except (click.BadParameter, InvalidRequestError, NotFoundError) as error:
+        # An invalid point must not end the session.
+        output.note(str(error))
+        return None
+    if target is None:
+        output.note(f"no event at or after {argument}")
+    return target
+
+
+def _show_event(settings: Settings, events: _EventRange, event: ReplayEvent) -> None:
+    if settings.json:
+        output.stream([event])
+        return
+    output.line(f"commit_ts {event.commit_ts}  {format_ts(event.committed_at)}")
+    for name, value in event.metadata.to_dict().items():
+        output.line(f"  {name}: {format_value_summary(value)}")
+    keys = list(dict.fromkeys(op.key for op in event.operations if op.mark is None))
+    # Read the previous values in one request, to show what each operation changed.
+    before = events.client.get_many(events.agent, keys, at=event.commit_ts - 1)
+    values = {key: record.value if record.exists else ABSENT for key, record in before.items()}
+    for operation in event.operations:
+        if operation.mark is not None:
+            output.line(f"  * {operation.mark}")
+            continue
+        for text in _format_change(operation, values[operation.key]):
+            output.line(f"  {text}")
+        values[operation.key] = ABSENT if operation.deleted else operation.value
+
+
+def _format_change(operation: Operation, before: Any) -> Iterator[str]:
+    """Yield the lines for one operation: its key, then the fields that changed."""
+    name = f"{operation.key} v{operation.version}"
+    if operation.deleted:
+        yield f"- {name}"
+        return
+    yield f"{'+' if before is ABSENT else '~'} {name}  {format_value_summary(operation.value)}"
+    for change in json_diff(before, operation.value) if before is not ABSENT else ():
+        yield f"    {change}" if change.path else f"    was {format_value_summary(change.before)}"
+
+
+def _show_state(settings: Settings, events: _EventRange, event: ReplayEvent, key: str) -> None:
+    if key:
+        _show_key(settings, events, event, key)
+        return
+    snapshot = events.client.snapshot(events.agent, at=event.commit_ts)
+    lines = [f"state at commit_ts {event.commit_ts}: {len(snapshot.records)} keys"]
+    records = snapshot.records.values()
+    lines += [
+        f"  {record.key} v{record.version}  {format_value_summary(record.value)}"
+        for record in records
+    ]
+    output.stream([snapshot if settings.json else "\n".join(lines)])
+
+
+def _show_key(settings: Settings, events: _EventRange, event: ReplayEvent, key: str) -> None:
+    record = events.client.get_state(events.agent, key, at=event.commit_ts)
+    if settings.json:
+        output.stream([record])
+    elif not record.exists:
+        output.note(f"{key!r} does not exist at this point")
+    elif isinstance(record.value, bytes):
+        output.line(f"{key} v{record.version}  {len(record.value)} bytes")
+    else:
+        value = json.dumps(record.value, ensure_ascii=False, indent=2)
+        output.line(f"{key} v{record.version}\n{value}")

@@ -1,12 +1,12 @@
-"""Gives all commands their common options, their client and the form of their output.
+"""Options, the client and output helpers shared by all commands.
 
-The group sets them; `--namespace` and `-o` may also stand after the command's name.
+The root command creates the settings. `--namespace` and `-o` may also follow a subcommand.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
@@ -22,26 +22,25 @@ from statehouse.config import DEFAULT_NAMESPACE, DEFAULT_TIMEOUT_S
 from statehouse.errors import InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from statehouse._sync.client import Statehouse
     from statehouse.models.events import ReplayEvent
+
 
 OUTPUTS = ("table", "json")
 
 ACTOR = "statehousectl"
-"""Who the events of this program say made them."""
+"""The actor recorded in commits made by the CLI."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Item = TypeVar("Item")
 
 Point = int | datetime | str
-"""A point of history, as `point` reads it."""
+"""A point in history: a commit_ts, a timestamp or a label."""
 
 
 @dataclass
 class Settings:
-    """One invocation's settings; `url` may list several endpoints, separated by commas."""
+    """The settings of one invocation. `url` is a comma-separated list of endpoints."""
 
     url: str | None = None
     credentials: str | None = None
@@ -55,8 +54,8 @@ class Settings:
         return self.output == "json"
 
     @property
-    def about(self) -> dict[str, Any]:
-        """Who changes something, and why, as the client's methods take it."""
+    def metadata(self) -> dict[str, Any]:
+        """The actor and reason to record, as keyword arguments for client methods."""
         return {"actor": ACTOR, "reason": self.reason}
 
     @cached_property
@@ -69,86 +68,83 @@ class Settings:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The nodes that clients are led to by these settings."""
+        """The configured endpoints, from `url` or the credentials file."""
         return config.resolve(self.url, None, None, {}, self.credentials).endpoints
 
     def new_client(self, url: str | None) -> Statehouse:
-        """A client of its own for these nodes; whoever asks for it closes it."""
-        return open_client(url, self.namespace, self.timeout_s, self.credentials)
+        """Create a separate client for `url`. The caller must close it."""
+        from statehouse._sync.client import Statehouse
 
-    def check_known(self, agent: str) -> None:
-        """Refuses an agent without any event: a mistyped name must not pass for an empty agent."""
+        try:
+            return Statehouse(
+                url, self.namespace, self.timeout_s, credentials=self.credentials, tracing=False
+            )
+        except InvalidRequestError as error:
+            raise InvalidSettingError(output.escape(str(error))) from None
+
+    def require_agent(self, agent: str) -> None:
+        """Raise NotFoundError if the agent has no events, so a typo is not taken for no data."""
         if next(self.client.replay(agent, limit=1), None) is None:
             raise NotFoundError(
-                f"agent {agent!r} of namespace {self.namespace!r} was never written to; check the "
-                "names"
+                f"agent {agent!r} not found in namespace {self.namespace!r}; check both names"
             )
 
     def show(self, document: Any, text: str) -> None:
-        """Writes the document for programs, or the text for people."""
+        """Print `document` with `-o json`, otherwise `text`."""
         if self.json:
             output.json_document(document)
         else:
             output.line(text)
 
-    def show_commit(self, done: str, commit_ts: int) -> None:
-        """Says what was done, and by which commit."""
-        self.show({"commit_ts": commit_ts}, f"{done}: commit_ts {commit_ts}")
+    def show_commit(self, summary: str, commit_ts: int) -> None:
+        """Print the result of a command that made one commit."""
+        self.show({"commit_ts": commit_ts}, f"{summary}: commit_ts {commit_ts}")
 
     def show_table(
         self,
         headers: Sequence[str],
         items: Sequence[Item],
         row: Callable[[Item], Iterable[object]],
-        nothing: str = "",
+        empty: str = "",
     ) -> None:
-        """Writes the items as a list for programs, or a row for each; `nothing`: there are none."""
-        if self.json or (nothing and not items):
-            self.show(items, nothing)
+        """Print the items as a JSON list or as a table; print `empty`, if given, for no items."""
+        if self.json or (empty and not items):
+            self.show(items, empty)
         else:
             output.table(headers, [list(row(item)) for item in items])
 
     def entries(
         self, events: Iterable[ReplayEvent], verbose: bool = False
     ) -> Iterable[ReplayEvent | str]:
-        """The events for programs; for people a text for each operation."""
-        from statehouse.models.events import format_event_pretty, format_event_verbose
+        """Return the events themselves with `-o json`, otherwise one string per operation."""
+        from statehouse.formatting import format_event_pretty, format_event_verbose
 
         if self.json:
             return events
-        texts_of = format_event_verbose if verbose else format_event_pretty
-        return chain.from_iterable(map(texts_of, events))
+        format_event = format_event_verbose if verbose else format_event_pretty
+        return chain.from_iterable(map(format_event, events))
 
 
-class WrongSetting(click.ClickException):
-    """An option or a variable of the environment is wrong, whatever the command."""
+class InvalidSettingError(click.ClickException):
+    """A global option or environment variable is invalid."""
 
     exit_code = 2
 
 
-def open_client(
-    url: str | None, namespace: str, timeout_s: float, credentials: str | None = None
-) -> Statehouse:
-    """The one place where the CLI makes clients; tests put their own here."""
-    from statehouse._sync.client import Statehouse
-
-    try:
-        return Statehouse(url, namespace, timeout_s, credentials=credentials, tracing=False)
-    except InvalidRequestError as error:
-        raise WrongSetting(output.plain(str(error))) from None
-
-
 def command(
-    *arguments: str, group: click.Group | None = None, name: str | None = None, scope: bool = True
+    *arguments: str,
+    group: click.Group | None = None,
+    name: str | None = None,
+    namespaced: bool = True,
 ) -> Callable[[Callable[..., None]], click.Command]:
-    """Makes a command that gets the settings and these arguments, and takes -o after its name.
+    """Define a command that receives the settings and the named positional arguments.
 
-    scope: it takes --namespace there, too.
+    The command accepts `-o`, and also `--namespace` if `namespaced` is true.
     """
 
     def decorate(function: Callable[..., None]) -> click.Command:
         function = output_option(click.pass_obj(function))
-        if scope:
+        if namespaced:
             function = namespace_option(function)
         for argument in reversed(arguments):
             function = click.argument(argument)(function)
@@ -158,7 +154,7 @@ def command(
 
 
 def _setting(*names: str, **attributes: Any) -> Callable[[Function], Function]:
-    """An option that replaces the setting of its name."""
+    """Define an option that overrides the field of `Settings` with the same name."""
 
     def replace(context: click.Context, option: click.Parameter, value: str | None) -> None:
         if value is not None:
@@ -167,64 +163,63 @@ def _setting(*names: str, **attributes: Any) -> Callable[[Function], Function]:
     return click.option(*names, expose_value=False, callback=replace, **attributes)
 
 
-namespace_option = _setting("--namespace", help="The namespace.")
+namespace_option = _setting("--namespace", help="Namespace to use.")
 output_option = _setting(
     "-o",
     "--output",
     type=click.Choice(OUTPUTS),
-    help="For people, or for programs.",
+    help="Output format.",
 )
-reason_option = _setting("--reason", help="Why; kept with the event.")
+reason_option = _setting("--reason", help="Reason to record with the commit.")
 
 
 def point(text: str) -> Point:
-    """A commit_ts, a moment in ISO 8601 with its time zone, or a label; an option's type for click.
-
-    BadParameter, which click shows as wrong usage, for any other text.
-    """
+    """Parse a commit_ts, an ISO 8601 timestamp with a time zone, or a label (a click type)."""
     if text.isascii() and text.isdigit():
         return int(text)
     try:
-        moment = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError:
         if not text:
-            raise click.BadParameter("an empty text names no point") from None
+            raise click.BadParameter("expected a commit_ts, a timestamp or a label") from None
         return text
-    if moment.tzinfo is None:
-        raise click.BadParameter(f"{text!r} has no time zone: in UTC it is {moment.isoformat()}Z")
-    return moment
+    if timestamp.tzinfo is None:
+        raise click.BadParameter(f"{text!r} has no time zone; for UTC use {timestamp.isoformat()}Z")
+    return timestamp
 
 
 _UNITS_S = {"h": 3600, "d": 24 * 3600, "w": 7 * 24 * 3600}
 
 
 def duration(text: str) -> int:
-    """The seconds of a duration such as 12h, 30d or 8w; an option's type for click."""
+    """Parse a duration such as 12h, 30d or 8w into seconds (a click type)."""
     if text[:-1].isdigit() and text[-1:] in _UNITS_S:
         return int(text[:-1]) * _UNITS_S[text[-1]]
-    raise click.BadParameter(f"{text!r} is no duration; write 12h, 30d or 8w")
+    raise click.BadParameter(f"{text!r} is not a valid duration; examples: 12h, 30d, 8w")
 
 
-def at_option(explained: str) -> Callable[[Function], Function]:
-    """The option --at of commands that look at one point of history."""
+def at_option(description: str) -> Callable[[Function], Function]:
+    """Define the `--at` option, whose help text starts with `description`."""
     return click.option(
-        "--at", type=point, help=f"{explained}: a commit_ts, a time in ISO 8601, or a label."
+        "--at", type=point, help=f"{description}: a commit_ts, an ISO 8601 timestamp or a label."
     )
 
 
 def check_one_point(options: dict[str, Any]) -> None:
-    """Refuses --at beside --version."""
+    """Reject `--at` together with `--version`."""
     if options["at"] is not None and options["version"] is not None:
-        raise click.UsageError("--at and --version each name a point: give one of them")
+        raise click.UsageError("--at and --version are mutually exclusive")
 
 
-start_option = click.option("--start-ts", type=point, help="From this point on, itself included.")
+start_option = click.option("--start-ts", type=point, help="Start at this point (inclusive).")
 version_option = click.option(
-    "--version", type=click.IntRange(min=1), help="This version of the key."
+    "--version", type=click.IntRange(min=1), help="Use this version of the key."
 )
 existing_file = click.Path(exists=True, dir_okay=False, path_type=Path)
 preview_option = click.option(
-    "--preview-bytes", type=click.IntRange(0), help="Cut longer values, and tell their size."
+    "--preview-bytes",
+    type=click.IntRange(0),
+    help="Truncate values to this many bytes and show their full size.",
 )
 prefix_option = click.option("--prefix", default="", help="Only keys with this prefix.")
-verbose_option = click.option("--verbose", is_flag=True, help="With ids and whole values.")
+verbose_option = click.option("--verbose", is_flag=True, help="Show IDs and full values.")

@@ -1,12 +1,16 @@
-"""`get`, `keys`, `agents` and `namespaces`: read the state."""
+"""Commands that read and write keys, and that list agents and namespaces."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from statehouse import values
 from statehouse.cli import output
 from statehouse.cli.settings import (
     Point,
@@ -16,37 +20,40 @@ from statehouse.cli.settings import (
     command,
     prefix_option,
     preview_option,
+    reason_option,
     version_option,
 )
+from statehouse.errors import OutcomeUnknownError
 from statehouse.formatting import format_ts, format_value_summary
+from statehouse.models.state import StateResult
 from statehouse.values import Preview
 
 if TYPE_CHECKING:
-    from statehouse.models.state import StateResult
+    from statehouse._sync.transaction import Transaction
 
 
 @command("agent", "key")
-@click.option("--json-output", is_flag=True, help="The same as -o json.")
-@click.option("--pretty", is_flag=True, help="The time and the value on one line.")
-@at_option("As it was")
+@click.option("--json-output", is_flag=True, help="Same as -o json.")
+@click.option("--pretty", is_flag=True, help="Show the timestamp and value on one line.")
+@at_option("Read at this point")
 @version_option
 @preview_option
 def get(
     settings: Settings, agent: str, key: str, json_output: bool, pretty: bool, **options: Any
 ) -> None:
-    """Show the value of KEY of AGENT. Now, at a point of history, or of one version."""
+    """Show the value of KEY of AGENT."""
     check_one_point(options)
     result = settings.client.get_state(agent, key, **options)
     if json_output or settings.json:
         output.json_document(result)
     elif result.exists:
         one_line = f"{format_ts(result.committed_at)}  {key}  {format_value_summary(result.value)}"
-        output.line(one_line if pretty else _text(key, result))
+        output.line(one_line if pretty else _format_record(key, result))
     if not result.exists:
-        output.fail(_missing(agent, key, result, options["at"], options["version"]))
+        output.fail(_not_found_message(agent, key, result, options["at"], options["version"]))
 
 
-def _text(key: str, result: StateResult) -> str:
+def _format_record(key: str, result: StateResult) -> str:
     lines = [f"Key: {key}\nVersion: {result.version}\nCommit TS: {result.commit_ts}"]
     if result.committed_at is not None:
         lines.append(f"Committed at: {result.committed_at.isoformat()}")
@@ -59,57 +66,257 @@ def _text(key: str, result: StateResult) -> str:
     return "\n".join(lines)
 
 
-def _missing(
+def _not_found_message(
     agent: str, key: str, result: StateResult, at: Point | None, version: int | None
 ) -> str:
     if version is not None and result.version == 0:
         return f"Version not found: agent {agent!r} has no version {version} of {key!r}"
     if result.erased:
         return (
-            f"The value was erased: that of {key!r} of agent {agent!r}, version {result.version}; "
-            f"`replay {agent}` shows when, and why"
+            f"The value was erased: {key!r} of agent {agent!r}, version {result.version}; "
+            f"`replay {agent}` shows when and why"
         )
     if result.version == 0:
-        there = " there" if at is not None else f"; `keys {agent}` lists what it has"
-        return f"Key not found: agent {agent!r} has no {key!r}{there}"
+        hint = " at that point" if at is not None else f"; `keys {agent}` lists its keys"
+        return f"Key not found: agent {agent!r} has no {key!r}{hint}"
     return (
-        f"Key not found: {key!r} of agent {agent!r} was deleted by commit {result.commit_ts}, "
-        f"its version {result.version}"
+        f"Key not found: {key!r} of agent {agent!r} was deleted by commit {result.commit_ts} "
+        f"(version {result.version})"
     )
 
 
 @command("agent")
 @prefix_option
-@click.option("--limit", type=click.IntRange(1), help="How many at most.")
-@click.option("--reverse", is_flag=True, help="The last first.")
-@click.option("--after", default="", help="Only keys behind this one: the next page.")
-@at_option("As they were")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of keys.")
+@click.option("--reverse", is_flag=True, help="List in descending order.")
+@click.option("--after", default="", help="Start after this key, for pagination.")
+@at_option("List at this point")
 def keys(settings: Settings, agent: str, **options: Any) -> None:
     """List the live keys of AGENT, in bytewise order."""
     names = settings.client.list_keys(agent, **options)
     lines = [f"Keys of agent {agent}:", *(f"  • {key}" for key in names), f"Total: {len(names)}"]
-    beginning = f" beginning with {options['prefix']!r}" if options["prefix"] else ""
-    nothing = f"Agent {agent!r} has no keys{beginning}."
-    settings.show(names, "\n".join(lines) if names else nothing)
+    matching = f" with prefix {options['prefix']!r}" if options["prefix"] else ""
+    settings.show(names, "\n".join(lines) if names else f"Agent {agent!r} has no keys{matching}.")
 
 
 @command()
-@click.option("--live", is_flag=True, help="Only those of which any key holds a value.")
-@click.option("--removed", is_flag=True, help="The removed ones instead; their history is kept.")
-@click.option("--prefix", default="", help="Only names with this prefix.")
-@click.option("--after", default="", help="Only names after this one.")
-@click.option("--limit", type=click.IntRange(1), help="At most this many.")
+@click.option("--live", is_flag=True, help="Only agents that have at least one live key.")
+@click.option("--removed", is_flag=True, help="List removed agents instead.")
+@click.option("--prefix", default="", help="Only agents with this prefix.")
+@click.option("--after", default="", help="Start after this agent, for pagination.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of agents.")
 def agents(settings: Settings, **options: Any) -> None:
     """List the agents of the namespace."""
     names = settings.client.list_agents(**options)
-    which = "removed agents" if options["removed"] else "agents"
+    kind = "removed agents" if options["removed"] else "agents"
     if options["prefix"] or options["after"]:
-        which = f"such {which}"
-    settings.show(names, "\n".join(names) or f"Namespace {settings.namespace!r} has no {which}.")
+        kind = f"matching {kind}"
+    settings.show(names, "\n".join(names) or f"Namespace {settings.namespace!r} has no {kind}.")
 
 
-@command(scope=False)
+@command(namespaced=False)
 def namespaces(settings: Settings) -> None:
-    """List the namespaces that were ever written to."""
+    """List all namespaces that have been written to."""
     names = settings.client.list_namespaces()
     settings.show(names, "\n".join(names) or "There are no namespaces yet.")
+
+
+def _value_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that supply a value, and pass the parsed result as `value`."""
+
+    @click.argument("value", required=False)
+    @click.option("--json", "as_json", is_flag=True, help="Parse VALUE as JSON (the default).")
+    @click.option("--string", "as_string", is_flag=True, help="Store VALUE as a string.")
+    @click.option(
+        "--bytes-file",
+        type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
+        help="Store the bytes of this file instead of VALUE.",
+    )
+    @wraps(function)
+    def with_value(
+        *arguments: Any,
+        value: str | None,
+        as_json: bool,
+        as_string: bool,
+        bytes_file: Path | None,
+        **options: Any,
+    ) -> None:
+        if (value is None) == (bytes_file is None):
+            raise click.UsageError("pass either VALUE or --bytes-file")
+        if as_json + as_string + (bytes_file is not None) > 1:
+            raise click.UsageError("--json, --string and --bytes-file are mutually exclusive")
+        stored: Any
+        if bytes_file is not None:
+            with click.open_file(str(bytes_file), "rb") as file:
+                stored = file.read()
+        else:
+            stored = _parse_value(value or "", as_string)
+        function(*arguments, value=stored, **options)
+
+    return with_value
+
+
+_ttl_option = click.option(
+    "--ttl", type=float, metavar="SECONDS", help="Delete the key after this many seconds."
+)
+
+
+@command("agent", "key")
+@_value_options
+@click.option("--if-version", type=click.IntRange(min=0), help="Only if the key has this version.")
+@click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
+@_ttl_option
+@reason_option
+def put(
+    settings: Settings,
+    agent: str,
+    key: str,
+    value: Any,
+    if_version: int | None,
+    if_absent: bool,
+    ttl: float | None,
+) -> None:
+    """Write VALUE to KEY of AGENT.
+
+    If VALUE is "-", it is read from stdin.
+    """
+    if if_absent and if_version is not None:
+        raise click.UsageError("--if-version and --if-absent are mutually exclusive")
+    tx = settings.client.begin_transaction(**settings.metadata)
+    tx.write(agent, key, value, ttl=ttl, if_version=if_version, if_absent=if_absent)
+    _commit(tx, f"get {agent} {key}")
+    _show_write(settings, tx, agent, key, f"wrote {key}")
+
+
+@command("agent", "key")
+@_value_options
+@_ttl_option
+@reason_option
+def create(settings: Settings, agent: str, key: str, value: Any, ttl: float | None) -> None:
+    """Write VALUE to KEY of AGENT unless the key exists.
+
+    Exits with code 1 if it exists.
+    """
+    tx = settings.client.begin_transaction(**settings.metadata)
+    tx.create(agent, key, value, ttl=ttl)
+    _commit(tx, f"get {agent} {key}")
+    if not tx.results[0]:
+        raise click.ClickException(
+            f"{key!r} of agent {agent!r} already exists; nothing was written"
+        )
+    _show_write(settings, tx, agent, key, f"wrote {key}")
+
+
+@command("agent", "prefix")
+@_value_options
+@_ttl_option
+@reason_option
+def append(settings: Settings, agent: str, prefix: str, value: Any, ttl: float | None) -> None:
+    """Write VALUE to the next sequential key under PREFIX."""
+    tx = settings.client.begin_transaction(**settings.metadata)
+    tx.append(agent, prefix, value, ttl=ttl)
+    _commit(tx, f"keys {agent} --prefix {prefix}")
+    key = str(tx.results[0])
+    _show_write(settings, tx, agent, key, f"wrote {key}")
+
+
+@command("agent", "key")
+@click.argument("amount", type=int, default=1)
+@reason_option
+def increment(settings: Settings, agent: str, key: str, amount: int) -> None:
+    """Atomically add AMOUNT to the integer in KEY of AGENT.
+
+    AMOUNT defaults to 1 and may be negative. A missing key starts at 0.
+    """
+    tx = settings.client.begin_transaction(**settings.metadata)
+    tx.increment(agent, key, amount)
+    _commit(tx, f"get {agent} {key}")
+    total = tx.results[0]
+    text = f"incremented {key}, which was then erased" if total is None else f"{key} is {total}"
+    _show_write(settings, tx, agent, key, text, value=total)
+
+
+# Parse "-5" as an argument, not as an option.
+increment.context_settings["ignore_unknown_options"] = True
+
+
+@command("agent", "key")
+@click.option("--if-version", type=click.IntRange(min=1), help="Only if the key has this version.")
+@reason_option
+def delete(settings: Settings, agent: str, key: str, if_version: int | None) -> None:
+    """Delete KEY of AGENT, keeping its history.
+
+    Exits with code 1 if the key does not exist.
+    """
+    tx = settings.client.begin_transaction(**settings.metadata)
+    # Reading in the transaction makes the commit fail if the key changes in between.
+    if not tx.get_state(agent, key).exists:
+        tx.abort()
+        raise click.ClickException(f"Key not found: agent {agent!r} has no {key!r} to delete")
+    tx.delete(agent, key, if_version=if_version)
+    _commit(tx, f"get {agent} {key}")
+    _show_write(settings, tx, agent, key, f"deleted {key}")
+
+
+def _commit(tx: Transaction, check_command: str) -> None:
+    """Commit. If the outcome is unknown, tell the user to find out with `check_command`."""
+    try:
+        tx.commit()
+    except OutcomeUnknownError:
+        # The SDK's advice, to commit the same object again, does not work across processes.
+        raise click.ClickException(
+            "the request timed out, so the write may or may not have been committed; "
+            f"check with `statehousectl {check_command}` before retrying"
+        ) from None
+
+
+def _show_write(
+    settings: Settings, tx: Transaction, agent: str, key: str, text: str, **extra: Any
+) -> None:
+    version, commit_ts = tx.versions[-1], tx.commit_ts
+    document = {"agent_id": agent, "key": key, "version": version, "commit_ts": commit_ts, **extra}
+    settings.show(document, f"{text}: version {version}, commit_ts {commit_ts}")
+
+
+def _parse_value(text: str, as_string: bool) -> Any:
+    try:
+        if text == "-":
+            with click.open_file("-", encoding="utf-8") as stdin:
+                text = stdin.read()
+        return text if as_string else values.typed(text)
+    except UnicodeDecodeError:
+        raise click.UsageError(
+            "standard input is not valid UTF-8; use --bytes-file - to store raw bytes"
+        ) from None
+    except (ValueError, RecursionError) as error:
+        raise click.UsageError(
+            f"VALUE is not JSON ({error}); quote it as JSON, or use --string to store it as text"
+        ) from None
+
+
+@command("agent")
+@click.argument("commit_ts", type=click.IntRange(1))
+@reason_option
+def revert(settings: Settings, agent: str, commit_ts: int) -> None:
+    """Undo the changes that one commit made to AGENT.
+
+    Fails if any of those keys has been written since.
+    """
+    new_ts = settings.client.revert(agent, commit_ts, **settings.metadata)
+    settings.show_commit(f"reverted commit {commit_ts} of agent {agent}", new_ts)
+
+
+@command("agent")
+@at_option("Point to roll back to (required)")
+@prefix_option
+@reason_option
+def rollback(settings: Settings, agent: str, at: Point | None, prefix: str) -> None:
+    """Roll AGENT back to an earlier point, in a new commit."""
+    if at is None:
+        raise click.UsageError("--at is required: a commit_ts, a timestamp or a label")
+    commit_ts = settings.client.rollback(agent, at, prefix=prefix, **settings.metadata)
+    if commit_ts:
+        settings.show_commit(f"rolled back agent {agent}", commit_ts)
+    else:
+        settings.require_agent(agent)
+        settings.show({"commit_ts": commit_ts}, "No differences; nothing was written.")

@@ -1,4 +1,4 @@
-"""`watch` and `cursor`: follow new events, and manage the cursors of readers."""
+"""The `watch` and `cursor` commands."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ from statehouse.cli.settings import Settings, command, reason_option, verbose_op
 @click.option(
     "--after",
     type=click.IntRange(min=0),
-    help="Begin behind this commit_ts; 0: at the first commit. Default: only new events.",
+    help="Start after this commit_ts; 0 starts at the first commit. Defaults to new events only.",
 )
 @click.option(
     "--subscribe",
     "name",
     default="",
-    help="Continue behind the last event shown under this name; the cluster remembers it.",
+    help="Store the position in the cursor with this name, and resume from it.",
 )
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="So many events; 0: no end.")
+@click.option(
+    "--limit", type=click.IntRange(min=0), default=0, help="Exit after this many events; 0: never."
+)
 @verbose_option
 def watch(
     settings: Settings,
@@ -36,46 +38,46 @@ def watch(
     limit: int,
     verbose: bool,
 ) -> None:
-    """Show events as they are committed, until Ctrl-C. Without AGENT: of the whole namespace.
+    """Stream new events of AGENT, or of the whole namespace.
 
-    Nothing is left out or shown twice, whichever nodes come and go. With --subscribe an event
-    counts as seen once it is shown; who is stopped in between sees it again.
+    No event is skipped or repeated across failovers. With --subscribe, each event is acknowledged
+    after it is printed, so an event may be repeated if the command is killed in between.
     """
-    most = min(limit, sys.maxsize) or None
+    maximum = min(limit, sys.maxsize) or None
     if not name:
         events = settings.client.watch(agent, prefix=prefix, after=after)
-        output.each(settings.entries(islice(events, most), verbose))
+        output.stream(settings.entries(islice(events, maximum), verbose))
         return
     with settings.client.subscribe(name, agent, prefix=prefix, start=after) as subscription:
         if after not in (None, subscription.position):
             output.note(
-                f"{name} has seen all up to commit_ts {subscription.position} and goes on there; "
-                f"to begin anew: statehousectl cursor delete {name}"
+                f"resuming cursor {name} after commit_ts {subscription.position}; "
+                f"to start over: statehousectl cursor delete {name}"
             )
-        for event in islice(subscription, most):
-            output.each(settings.entries([event], verbose))
+        for event in islice(subscription, maximum):
+            output.stream(settings.entries([event], verbose))
             subscription.ack(event)
 
 
 @click.group()
 def cursor() -> None:
-    """List and delete the cursors of readers."""
+    """List and delete subscription cursors."""
 
 
 @command(group=cursor, name="list")
 def list_cursors(settings: Settings) -> None:
     """List the cursors of the namespace, with their positions."""
     settings.show_table(
-        ("NAME", "THROUGH", "AGENT", "PREFIX"),
+        ("NAME", "POSITION", "AGENT", "PREFIX"),
         settings.client.list_cursors(),
         lambda cursor: (cursor.name, cursor.position, cursor.agent_id or "(all)", cursor.prefix),
-        nothing=f"Namespace {settings.namespace!r} has no cursors.",
+        empty=f"Namespace {settings.namespace!r} has no cursors.",
     )
 
 
 @command("name", group=cursor)
 @reason_option
 def delete(settings: Settings, name: str) -> None:
-    """Delete the cursor NAME; a reader of that name starts anew."""
-    settings.client.delete_cursor(name, **settings.about)
+    """Delete the cursor NAME, so that its subscriber starts over."""
+    settings.client.delete_cursor(name, **settings.metadata)
     settings.show({"name": name, "deleted": True}, f"deleted cursor {name}")
