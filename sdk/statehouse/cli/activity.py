@@ -9,7 +9,7 @@ import click
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, point, start_option
 from statehouse.formatting import format_ts
-from statehouse.models.history import RecentAgent, RecentRun
+from statehouse.models.activity import RecentAgent, RecentRun
 
 _BAR_WIDTH = 40
 

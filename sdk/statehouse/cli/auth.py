@@ -16,7 +16,7 @@ from statehouse._durability import sync_directory
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.formatting import format_ts
-from statehouse.models.cluster import NO_QUOTA, Grant, Quota, Role, User
+from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
 
 
 @click.group()
@@ -266,9 +266,9 @@ def show(settings: Settings) -> None:
     _show_users(settings, rules.users)
     output.line()
     _show_roles(settings, rules.roles)
-    if rules.banned:
-        output.line(f"\nRevoked certificates: {', '.join(rules.banned)}")
-    for revocation in rules.banned_earlier:
+    if rules.revoked_serials:
+        output.line(f"\nRevoked certificates: {', '.join(rules.revoked_serials)}")
+    for revocation in rules.revoked_owners:
         output.line(f"\nRevoked: {str(revocation).removesuffix(' revoked')}")
 
 

@@ -198,7 +198,7 @@ def _show_nodes(first: NodeStatus, nodes: dict[str, NodeStatus | None]) -> None:
 def _days_left(node: NodeStatus | None) -> str:
     if node is None or node.certificate_expires_at is None:
         return "-"
-    left_s = node.certificate_ends_at.timestamp() - time.time_ns() / 1e9
+    left_s = node.certificate_expires_at.timestamp() - time.time_ns() / 1e9
     return f"{int(left_s // 86_400)} days" if left_s > 0 else "expired"
 
 

@@ -53,7 +53,7 @@ BATCH_BYTES_MAX = 1024 * 1024
 )
 @click.option(
     "--format",
-    "form",
+    "file_format",
     type=click.Choice(["json", "text"]),
     help="Output format. Only json, the default, can be loaded again.",
 )

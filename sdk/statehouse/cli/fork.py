@@ -13,7 +13,7 @@ from statehouse.cli.settings import Point, Settings, at_option, command, reason_
 from statehouse.errors import MergeConflict, MergeConflictError
 from statehouse.formatting import format_value_summary
 from statehouse.models.diff import ABSENT
-from statehouse.models.merge import WORDS, Merge, Word, conflict_to_dict
+from statehouse.models.merge import Merge, Word, conflict_to_dict
 
 
 @command("agent", "new")

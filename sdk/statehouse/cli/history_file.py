@@ -25,7 +25,6 @@ from statehouse.models.events import (
     ReplayEvent,
 )
 from statehouse.models.history import Head
-from statehouse.models.proofs import leaves_out
 from statehouse.models.state import bytes_of
 
 KIND = "statehouse history"

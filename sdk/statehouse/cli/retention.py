@@ -9,7 +9,7 @@ import click
 
 from statehouse.cli import output
 from statehouse.cli.settings import ACTOR, Settings, command, duration, reason_option
-from statehouse.models.cluster import ErasureStatus
+from statehouse.models.retention import ErasureStatus
 
 _FORKS_SHOWN = 100
 _agents_option = click.option("--agents", default="", help="Only agents with this prefix.")

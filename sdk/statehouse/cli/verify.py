@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,10 +15,12 @@ from statehouse.cli.history_file import HistoryFileError, read
 from statehouse.cli.settings import Settings, command, existing_file
 from statehouse.errors import StatehouseError
 from statehouse.models.history import Verification
-from statehouse.models.proofs import check_events
 
 if TYPE_CHECKING:
     from statehouse._sync.client import Statehouse
+
+HashAt = Callable[[str, int], bytes]
+"""Returns the chain hash that the node at an address has at a commit_ts."""
 
 
 class Verdict(NamedTuple):
@@ -81,12 +84,19 @@ def _verify_cluster(settings: Settings, agent: str) -> None:
     members = client.cluster.status().members
     if not members:
         raise click.ClickException("the node has not joined a cluster yet; connect to another one")
-    verdicts = [_check_node(client, agent, node.name, node.client_address) for node in members]
+    verdicts = [check_node(client, agent, node.name, node.client_address) for node in members]
+    report(
+        settings, verdicts, lambda address, at: client.head(at, address=address).chain_hash, agent
+    )
+
+
+def report(settings: Settings, verdicts: list[Verdict], hash_at: HashAt, agent: str = "") -> None:
+    """Compare the nodes that passed their own check, print all results, and exit 1 on a fault."""
     passed = [verdict.checked for verdict in verdicts if verdict.checked and not verdict.fault]
     through = min((checked.through for checked in passed), default=0)
     # A lagging node must not keep the others from being compared beyond its last commit.
     for commit_ts in sorted({checked.through for checked in passed}):
-        verdicts = _compare(client, verdicts, commit_ts)
+        verdicts = _compare(hash_at, verdicts, commit_ts)
     failed = [verdict for verdict in verdicts if verdict.fault]
     if agent and not failed and not any(checked.events for checked in passed):
         settings.require_agent(agent)
@@ -102,12 +112,11 @@ def _verify_cluster(settings: Settings, agent: str) -> None:
             output.line(
                 f"all {len(rows)} nodes hold the same history up to commit_ts {through}{suffix}"
             )
-    if not failed:
-        _note_trimmed(verdicts)
     if failed:
         output.fail(
             "\n".join(f"{verdict.name} at {verdict.address}: {verdict.fault}" for verdict in failed)
         )
+    _note_trimmed(verdicts)
 
 
 def _note_trimmed(verdicts: list[Verdict]) -> None:
@@ -122,7 +131,7 @@ def _note_trimmed(verdicts: list[Verdict]) -> None:
         )
 
 
-def _check_node(client: Statehouse, agent: str, name: str, address: str) -> Verdict:
+def check_node(client: Statehouse, agent: str, name: str, address: str) -> Verdict:
     """Ask one node to verify its own history."""
     last: Verification | None = None
     try:
@@ -139,10 +148,10 @@ def _check_node(client: Statehouse, agent: str, name: str, address: str) -> Verd
     return Verdict(name, address, last, "")
 
 
-def _compare(client: Statehouse, verdicts: list[Verdict], through: int) -> list[Verdict]:
+def _compare(hash_at: HashAt, verdicts: list[Verdict], through: int) -> list[Verdict]:
     """Fail each remaining node whose chain hash at `through` differs from the most common one."""
     hashes = {
-        verdict.name: _hash_at(client, verdict.address, through)
+        verdict.name: hash_at(verdict.address, through)
         for verdict in verdicts
         if not verdict.fault and verdict.checked and verdict.checked.through >= through
     }
@@ -155,26 +164,22 @@ def _compare(client: Statehouse, verdicts: list[Verdict], through: int) -> list[
     return [
         verdict
         if hashes.get(verdict.name, most_common_hash) == most_common_hash
-        else _find_divergence(client, verdict, reference, through)
+        else _find_divergence(hash_at, verdict, reference, through)
         for verdict in verdicts
     ]
 
 
 def _find_divergence(
-    client: Statehouse, verdict: Verdict, reference: Verdict, through: int
+    hash_at: HashAt, verdict: Verdict, reference: Verdict, through: int
 ) -> Verdict:
     # Bisect: each hash covers all earlier events, so chains that have diverged never match again.
     same, other = 0, through
     while other - same > 1:
         middle = (same + other) // 2
-        hashes = {_hash_at(client, node.address, middle) for node in (verdict, reference)}
+        hashes = {hash_at(node.address, middle) for node in (verdict, reference)}
         same, other = (middle, other) if len(hashes) == 1 else (same, middle)
     fault = f"commit_ts {other} differs from the event on {reference.name}"
     return verdict._replace(fault=fault, bad_commit_ts=other)
-
-
-def _hash_at(client: Statehouse, address: str, commit_ts: int) -> bytes:
-    return client.head(commit_ts, address=address).chain_hash
 
 
 def _row(verdict: Verdict) -> tuple[object, ...]:

@@ -1,53 +1,99 @@
-"""Runs `statehousectl` in this process, on a cluster that is only a dictionary and a list."""
-
-from __future__ import annotations
+"""Runs `statehousectl` in-process against one real node, with a new namespace for each test."""
 
 import io
 import sys
 from dataclasses import dataclass
+from uuid import uuid4
 
+import click
 import pytest
-from statehouse.cli import settings
 from statehouse.cli.main import run
-
-from tests.unit.cli.fake_client import FakeCluster
+from statehouse.testing import Server
 
 
 @dataclass(frozen=True)
-class Ended:
-    """What one run of the program left: its exit code and what it wrote."""
+class Result:
+    """The exit code and output of one command."""
 
     code: int
     out: str
     err: str
 
+    @property
+    def lines(self) -> list[str]:
+        """The lines of stdout. The command must have succeeded."""
+        assert self.code == 0, self.err
+        return self.out.splitlines()
 
-class Ctl:
-    """`ctl("get", "a", "k")` is `statehousectl get a k`; `stdin` is what it can read."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-        self._monkeypatch = monkeypatch
-        self._capsys = capsys
-
-    def __call__(self, *arguments: str, stdin: str | bytes = "") -> Ended:
-        given = stdin if isinstance(stdin, bytes) else stdin.encode()
-        file = io.TextIOWrapper(io.BytesIO(given), encoding="utf-8")
-        self._monkeypatch.setattr(sys, "stdin", file)
-        self._capsys.readouterr()
-        code = run(arguments)
-        written = self._capsys.readouterr()
-        return Ended(code, written.out, written.err)
+@pytest.fixture(scope="session")
+def server():
+    with Server() as server:
+        yield server
 
 
 @pytest.fixture
-def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    cluster = FakeCluster()
-    monkeypatch.setattr(settings, "open_client", cluster.open)
-    return cluster
+def client(server, monkeypatch):
+    """A client for the same node and namespace that `ctl` uses."""
+    namespace = f"test-{uuid4().hex[:12]}"
+    monkeypatch.setenv("STATEHOUSE_URL", server.url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", namespace)
+    with server.client(namespace=namespace) as client:
+        yield client
 
 
 @pytest.fixture
-def ctl(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Ctl:
-    return Ctl(monkeypatch, capsys)
+def ts(client):
+    """`ts(n)` is the commit_ts of this test's n-th commit; the sequence is shared by all tests."""
+    start = client.head().commit_ts
+    return lambda number: start + number
+
+
+@pytest.fixture
+def capture(capsys, monkeypatch):
+    """Call a function that returns an exit code, and capture its output."""
+
+    def capture(function, stdin=b""):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin), encoding="utf-8"))
+        capsys.readouterr()
+        return Result(function(), *capsys.readouterr())
+
+    return capture
+
+
+@pytest.fixture
+def ctl(ts, capture):
+    """`ctl("get", "a", "k")` runs `statehousectl get a k`."""
+
+    def ctl(*arguments, stdin=""):
+        data = stdin if isinstance(stdin, bytes) else stdin.encode()
+        return capture(lambda: run([str(argument) for argument in arguments]), data)
+
+    return ctl
+
+
+@pytest.fixture
+def render(capture):
+    """Call an output function that reports failure by exiting, and capture the result."""
+
+    def exit_code(function, *arguments):
+        try:
+            function(*arguments)
+        except click.exceptions.Exit as error:
+            return error.exit_code
+        return 0
+
+    return lambda *call: capture(lambda: exit_code(*call))
+
+
+@pytest.fixture
+def fail(monkeypatch):
+    """`fail(cls, "method", error)` makes that method raise the error."""
+
+    def fail(owner, name, error):
+        def raise_error(*_, **__):
+            raise error
+
+        monkeypatch.setattr(owner, name, raise_error)
+
+    return fail

@@ -1,165 +1,208 @@
-"""Operating: status, members, and changes of them."""
-
-from __future__ import annotations
+"""Cluster status and membership commands. tests/integration/test_cli.py changes real clusters."""
 
 import json
+from dataclasses import replace
 
 import pytest
+from statehouse.cli.cluster import show_status
+from statehouse.cli.settings import Settings
 from statehouse.errors import MembershipError, UnavailableError
-from statehouse.models.cluster import AddProgress
+from statehouse.models.cluster import AddProgress, Member
+from statehouse.testing import Server
 
-from tests.unit.cli.fake_client import FakeClient, member
+
+def member(number, **fields):
+    base = Member(f"n{number}", f"uuid-{number}", f"peer:{number}", f"host:{number}", True, True, 9)
+    return replace(base, **{"level": 2, **fields})
 
 
-def test_status_asks_every_member_itself(ctl, fake):
-    shown = ctl("--address", "127.0.0.1:50051", "cluster", "status")
-    assert shown.code == 0
-    lines = shown.out.splitlines()
+MEMBERS = (member(1), member(2), member(3))
+
+
+@pytest.fixture
+def status(client, render):
+    """Render the status of a healthy three-node cluster, with fields overridden by node name.
+
+    `n2=None` makes n2 unreachable, and `every` overrides fields on all nodes.
+    """
+    common = {"cluster_id": "c-1", "leader_name": "n1", "members": MEMBERS, "level": 2}
+    real = replace(client.cluster.status(), commit_ts=0, **common)
+
+    def status(output="table", every=(), **overrides):
+        nodes = {}
+        for peer in MEMBERS:
+            fields = {
+                "name": peer.name,
+                "node_uuid": peer.node_uuid,
+                "address": peer.client_address,
+            }
+            fields["role"] = "leader" if peer.name == "n1" else "follower"
+            nodes[peer.name] = replace(
+                real, **fields | dict(every) | (overrides.get(peer.name) or {})
+            )
+        first = nodes["n1"]
+        down = [name for name, fields in overrides.items() if fields is None]
+        errors = {nodes[name].address: "timed out" for name in down}
+        return render(
+            show_status, Settings(output=output), first, nodes | dict.fromkeys(down), errors
+        )
+
+    return status
+
+
+def test_status_of_a_real_node(ctl, client):
+    node = client.cluster.status()
+    lines = ctl("cluster", "status").lines
+    assert lines[:2] == [f"Cluster: {node.cluster_id}", f"Leader: {node.name}"]
+    assert lines[4].split()[:4] == [node.name, node.address, "leader", "serving"]
+
+
+def test_status_lists_every_member(status):
+    lines = status().lines
     assert lines[:3] == ["Cluster: c-1", "Leader: n1", "Feature level: 2"]
     assert [line.split()[0] for line in lines[4:]] == ["n1", "n2", "n3"]
-    assert fake.asked_for_status == [
-        None,
-        "127.0.0.1:50051",
-        "127.0.0.1:50052",
-        "127.0.0.1:50053",
-    ]
 
 
-def test_status_names_who_holds_the_feature_level_back(ctl, fake):
-    fake.members[0], fake.members[1] = member(1, level=4), member(2, level=0)
-    shown = ctl("cluster", "status").out.splitlines()
-    assert shown[2] == "Feature level: 2, held back by n2, n3: upgrade them for level 4"
+def test_status_names_members_that_hold_back_the_feature_level(status):
+    lines = status(every={"members": (member(1, level=4), member(2, level=0), member(3))}).lines
+    assert lines[2] == "Feature level: 2, held back by n2, n3: upgrade them for level 4"
 
 
-def test_a_silent_node_is_shown_and_is_exit_code_one(ctl, fake):
-    fake.silent.add("127.0.0.1:50052")
-    shown = ctl("cluster", "status")
-    assert shown.code == 1
-    assert "no answer" in shown.out
-    assert "n2 gave no answer: does not answer" in shown.err
-    document = json.loads(ctl("cluster", "status", "-o", "json").out)
-    assert document["sound"] is False
-    assert [node["answers"] for node in document["nodes"]] == [True, False, True]
+def test_unreachable_node_fails_the_status(status):
+    result = status(n2=None)
+    assert (result.code, "unreachable" in result.out) == (1, True)
+    assert "n2 is unreachable: timed out" in result.err
+    document = json.loads(status("json", n2=None).out)
+    assert document["healthy"] is False
+    assert [node["reachable"] for node in document["nodes"]] == [True, False, True]
 
 
-def test_a_node_at_another_address_than_its_first_is_told_so(ctl, fake):
-    fake.silent.add("127.0.0.1:50051")
-    assert "n1 answers at 127.0.0.1:50051, and not where" in ctl("cluster", "status").err
+def test_endpoint_of_another_cluster_fails_the_status(ctl, server):
+    """For example, an old node that comes back after `statehoused recover`."""
+    with Server() as other:
+        result = ctl("--address", f"{server.url},{other.url}", "cluster", "status")
+    assert (result.code, "clients may reach either" in result.err) == (1, True)
 
 
-def test_a_member_that_came_back_with_an_empty_disk_is_told_to_mount_its_own_first(ctl, fake):
-    fake.new_disks.add("n2")
-    assert "if that one is only not mounted, mount it; else cluster remove n2, then" in (
-        ctl("cluster", "status").err
-    )
-
-
-def test_a_node_with_the_disk_of_another_cluster_is_named(ctl, fake):
-    fake.strangers.add("n2")
-    shown = ctl("cluster", "status")
-    assert shown.code == 1
-    assert "n2 at 127.0.0.1:50052 is of cluster c-2, and n1 of c-1" in shown.err
-
-
-def test_an_old_node_that_clients_are_still_led_to_is_named(ctl, fake):
-    """As after `recover`, when its disk comes back."""
-    fake.strangers.add("127.0.0.1:50059")
-    shown = ctl("--address", "127.0.0.1:50051,127.0.0.1:50059", "cluster", "status")
-    assert shown.code == 1
-    assert "is of cluster c-2, and n1 of c-1: clients take both for one" in shown.err
-
-
-def test_a_cluster_without_leader_is_exit_code_one(ctl, fake):
-    fake.leader_name = ""
-    shown = ctl("cluster", "status")
-    assert shown.code == 1
-    assert "Leader: none" in shown.out
-    assert "n1 knows no leader" in shown.err
-    assert json.loads(ctl("cluster", "status", "-o", "json").out)["leaders"] == []
-
-
-def test_a_member_without_room_is_named(ctl, fake):
-    fake.members[2] = member(3, problem="it needs 900 MiB of disk, 5 MiB are free")
-    shown = ctl("cluster", "status")
-    assert shown.code == 1
-    assert "n3 cannot take the state of the cluster: it needs 900 MiB of disk" in shown.err
+def test_cluster_without_a_leader_fails_the_status(status):
+    every = {"leader_name": "", "role": "follower"}
+    result = status(every=every)
+    assert (result.code, "Leader: none" in result.out) == (1, True)
+    assert "n1 has no leader" in result.err
+    assert json.loads(status("json", every=every).out)["leaders"] == []
 
 
 @pytest.mark.parametrize(
     ("name", "fields", "message"),
     [
-        ("n3", {"lifecycle": "draining"}, "n3 is draining and does not serve"),
-        ("n3", {"name": "n1", "node_uuid": "uuid-1"}, "another node, n1, answers at its address"),
+        ("n1", None, "n1 responds at host:1, not at its registered address"),
+        (
+            "n2",
+            {"lifecycle": "joining", "node_uuid": "new"},
+            "not mounted, mount it; otherwise run `cluster remove n2`, then",
+        ),
+        ("n2", {"cluster_id": "c-2"}, "n2 at host:2 belongs to cluster c-2, but n1 to c-1"),
+        (
+            "n1",
+            {"members": (*MEMBERS[:2], member(3, problem="it needs 900 MiB of disk"))},
+            "n3 cannot install a snapshot: it needs 900 MiB of disk",
+        ),
+        ("n3", {"lifecycle": "draining"}, "n3 is draining and not serving"),
+        ("n3", {"name": "n1", "node_uuid": "uuid-1"}, "another node, n1, responds at its address"),
         ("n3", {"chain_head": b"x" * 32}, "n1 and n3 differ at commit_ts 0"),
         ("n3", {"members": (member(1), member(3))}, "same log but different members"),
-        ("n1", {"role": "follower"}, "the leader is changing"),
+        ("n1", {"role": "follower"}, "a leader election is in progress"),
     ],
 )
-def test_status_fails_although_all_nodes_name_one_leader(ctl, fake, name, fields, message):
-    fake.statuses[name] = fields
-    shown = ctl("cluster", "status")
-    assert shown.code == 1
-    assert message in shown.err
+def test_status_fails_although_all_nodes_name_one_leader(status, name, fields, message):
+    result = status(**{name: fields})
+    assert result.code == 1
+    assert message in result.err
 
 
-def test_add_fails_without_confirmation(ctl, monkeypatch):
-    steps = [AddProgress("catching_up", 200, 200, 7, None)]
-    monkeypatch.setattr(FakeClient, "add_member", lambda *_: iter(steps))
-    ended = ctl("cluster", "add", "127.0.0.1:51054")
-    assert (ended.code, ended.out) == (1, "")
-    assert "did not confirm" in ended.err
+def test_status_warns_if_expiry_is_not_working(status):
+    fault = "values do not expire: the clock of n1 is wrong"
+    result = status(n1={"expiry_fault": fault})
+    assert (result.code, result.err) == (0, f"{fault}\n")
 
 
-def test_status_says_why_nothing_expires(ctl, fake):
-    fake.expiry_fault = "values do not expire: the clock of n1 is wrong"
-    shown = ctl("cluster", "status")
-    assert (shown.code, shown.err) == (0, f"{fake.expiry_fault}\n")
+def test_members(ctl, client):
+    (node,) = client.cluster.status().members
+    header, row = (line.split() for line in ctl("cluster", "members").lines)
+    assert header == ["NAME", "CLIENT_ADDRESS", "PEER_ADDRESS", "VOTER", "UUID"]
+    assert (row[0], row[-2:]) == (node.name, ["yes", node.node_uuid])
+    assert json.loads(ctl("cluster", "members", "-o", "json").out)[0]["name"] == node.name
 
 
-def test_members_are_a_table_or_a_list(ctl):
-    table = ctl("cluster", "members").out.splitlines()
-    assert table[0].split() == ["NAME", "CLIENTS", "PEERS", "VOTES", "NODE"]
-    assert len(table) == 4
-    listed = json.loads(ctl("cluster", "members", "-o", "json").out)
-    assert [member["name"] for member in listed] == ["n1", "n2", "n3"]
+def test_transfer_leader_reports_the_leader(ctl, client):
+    node = client.cluster.status()
+    result = ctl("cluster", "transfer-leader", node.name)
+    assert result.out == f"{node.name} is the leader in term {node.term}\n"
+    document = json.loads(ctl("cluster", "transfer-leader", node.name, "-o", "json").out)
+    assert document["leader_name"] == node.name
 
 
-def test_adding_tells_each_phase_on_stderr_and_the_end_on_stdout(ctl):
-    ended = ctl("cluster", "add", "127.0.0.1:51054")
-    assert (ended.code, ended.out) == (0, "n4 is a member and votes\n")
-    assert ended.err.splitlines() == [
-        "the leader makes a copy of its state",
-        "sending the state: 50 of 200 bytes (25 %)",
-        "catching up: 7 log entries behind",
-        "the new member votes",
-    ]
-    document = json.loads(ctl("cluster", "add", "127.0.0.1:51054", "-o", "json").out)
-    assert document["member"]["peer_address"] == "127.0.0.1:51054"
-
-
-def test_an_addition_is_repeated_when_an_election_interrupts_it(ctl, fake):
-    address, interrupted = "127.0.0.1:51054", UnavailableError("interrupted")
-    fake.interruptions = [interrupted]
-    assert ctl("cluster", "add", address).out == "n4 is a member and votes\n"
-
-    fake.interruptions = [interrupted, MembershipError("it belongs to this cluster already")]
-    refused = ctl("cluster", "add", address)
-    assert (refused.code, "belongs to this cluster already" in refused.err) == (1, True)
-
-    fake.interruptions = [interrupted, MembershipError("it belongs to this cluster already")]
-    fake.members.append(member(4, peer_address=address))
-    assert ctl("cluster", "add", address).out == "n4 is a member and votes\n"
-
-    fake.interruptions = [interrupted] * 9
-    assert ctl("cluster", "add", address).code == 1
-
-
-def test_removing_shows_who_remains(ctl):
-    assert ctl("cluster", "remove", "n3").out.splitlines()[0] == "n3 is no longer a member"
+def test_remove_shows_the_remaining_members(ctl, client, monkeypatch):
+    monkeypatch.setattr(type(client.cluster), "remove_member", lambda *_: [member(1)])
+    assert ctl("cluster", "remove", "n3").lines[0] == "n3 is no longer a member"
     remaining = json.loads(ctl("cluster", "remove", "n2", "-o", "json").out)
-    assert [member["name"] for member in remaining] == ["n1"]
+    assert [node["name"] for node in remaining] == ["n1"]
 
 
-def test_transferring_tells_the_new_leader(ctl):
-    assert ctl("cluster", "transfer", "n3").out == "n3 leads, in term 4\n"
-    assert json.loads(ctl("cluster", "transfer", "-o", "json").out)["leader_name"] == "n2"
+STEPS = [
+    AddProgress("preparing", 0, 0, 0, None),
+    AddProgress("snapshot", 0, 0, 0, None),
+    AddProgress("snapshot", 50, 200, 0, None),
+    AddProgress("snapshot", 200, 200, 0, None),
+    AddProgress("catching_up", 200, 200, 7, None),
+    AddProgress("voting", 200, 200, 0, member(4)),
+]
+INTERRUPTED = [STEPS[0], UnavailableError("interrupted")]
+
+
+@pytest.fixture
+def add(ctl, client, monkeypatch):
+    """Run `cluster add`. Each argument lists the progress messages and errors of one attempt."""
+
+    def add(*attempts, address="peer:4", output="table"):
+        remaining = iter(attempts)
+
+        def add_member(*_):
+            for step in next(remaining):
+                if isinstance(step, Exception):
+                    raise step
+                yield step
+
+        monkeypatch.setattr(type(client.cluster), "add_member", add_member)
+        return ctl("cluster", "add", address, "-o", output)
+
+    return add
+
+
+def test_add_reports_each_phase_on_stderr(add):
+    result = add(STEPS)
+    assert result.lines == ["n4 is now a voting member"]
+    assert result.err.splitlines() == [
+        "the leader is creating a snapshot",
+        "sending the snapshot: 50 of 200 bytes (25 %)",
+        "catching up: 7 log entries behind",
+        "promoted to voter",
+    ]
+    assert json.loads(add(STEPS, output="json").out)["member"]["peer_address"] == "peer:4"
+
+
+def test_add_fails_without_confirmation(add):
+    result = add(STEPS[:-1])
+    assert (result.code, result.out) == (1, "")
+    assert "did not confirm" in result.err
+
+
+def test_add_retries_when_an_election_interrupts_it(add, client):
+    assert add(INTERRUPTED, STEPS).lines == ["n4 is now a voting member"]
+    rejected = [MembershipError("already a member")]
+    result = add(INTERRUPTED, rejected)
+    assert (result.code, "already a member" in result.err) == (1, True)
+    (voter,) = client.cluster.status().members
+    result = add(INTERRUPTED, rejected, address=voter.peer_address)
+    assert result.lines == [f"{voter.name} is now a voting member"]
+    assert add(*[INTERRUPTED] * 9).code == 1

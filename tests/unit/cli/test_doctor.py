@@ -1,6 +1,4 @@
-"""`doctor`, on environments in which another package owns the name `statehouse`, too."""
-
-from __future__ import annotations
+"""The `doctor` command."""
 
 import json
 import sys
@@ -10,7 +8,7 @@ import pytest
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Installs a distribution of this name that brings a package `statehouse`."""
+    """Install a stub distribution that provides the `statehouse` package."""
 
     def install(name: str) -> None:
         info = tmp_path / f"{name}-1.dist-info"
@@ -22,28 +20,28 @@ def install(tmp_path, monkeypatch):
     return install
 
 
-def test_a_sound_installation_is_one_sentence(ctl):
-    ended = ctl("doctor")
-    assert ended.code == 0
-    assert "`import statehouse` finds this client" in ended.out
+def test_healthy_installation_passes(ctl):
+    result = ctl("doctor")
+    assert result.code == 0
+    assert "`import statehouse` finds this client" in result.out
 
 
-def test_a_second_owner_of_the_name_is_named(ctl, install):
+def test_conflicting_distribution_is_reported(ctl, install):
     install("statehouse")
     install("statehouse-client")
-    ended = ctl("doctor")
-    assert ended.code == 1
-    assert "statehouse and statehouse-client" in ended.out
-    assert "Make a new environment" in ended.out
+    result = ctl("doctor")
+    assert result.code == 1
+    assert "statehouse and statehouse-client" in result.out
+    assert "Create a new environment" in result.out
 
 
-def test_a_package_that_lost_its_files_is_noticed(ctl, tmp_path, monkeypatch):
+def test_missing_package_files_are_reported(ctl, tmp_path, monkeypatch):
     (tmp_path / "statehouse").mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     monkeypatch.setattr(
         sys, "meta_path", [finder for finder in sys.meta_path if "PathFinder" in str(finder)]
     )
     monkeypatch.delitem(sys.modules, "statehouse", raising=False)
-    ended = ctl("-o", "json", "doctor")
-    assert ended.code == 1
-    assert "finds no client" in json.loads(ended.out)["problem"]
+    result = ctl("-o", "json", "doctor")
+    assert result.code == 1
+    assert "finds no client" in json.loads(result.out)["problem"]

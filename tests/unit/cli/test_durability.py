@@ -1,14 +1,10 @@
 """Commands sync the files they write, and their directory, before they report success."""
 
-from __future__ import annotations
-
 import os
 import sys
 
 import pytest
 from statehouse.cli import output
-
-from tests.unit.cli.fake_client import FakeClient
 
 
 @pytest.fixture
@@ -28,16 +24,19 @@ def synced(monkeypatch):
     ("command", "written"),
     [
         ("dump a -o state.json", "state.json"),
-        ("access token new ada --file ada.toml", "ada.toml"),
-        ("secure user ada", "secure/ada.toml"),
+        ("token create ada --file ada.toml", "ada.toml"),
+        ("cert user ada", "secure/ada.toml"),
     ],
 )
-def test_file_is_synced_before_its_directory(ctl, synced, tmp_path, monkeypatch, command, written):
+def test_file_is_synced_before_its_directory(
+    ctl, client, synced, tmp_path, monkeypatch, command, written
+):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(FakeClient, "export_credentials", lambda _, token: token, raising=False)
-    monkeypatch.setattr(FakeClient, "create_token", lambda *_, **__: "sh_id_secret", raising=False)
+    # The shared node has no TLS and no users.
+    monkeypatch.setattr(type(client.auth), "export_credentials", lambda _, token: token)
+    monkeypatch.setattr(type(client.auth), "create_token", lambda *_, **__: "sh_id_secret")
     ctl("put", "a", "k", "1")
-    ctl("secure", "init", "n1=10.0.0.1")
+    ctl("cert", "init", "n1=10.0.0.1")
     assert ctl(*command.split()).code == 0
     file = tmp_path / written
     assert synced[-2:] == [file.stat().st_ino, file.parent.stat().st_ino]

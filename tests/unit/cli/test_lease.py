@@ -1,34 +1,32 @@
-"""Who holds what, and an end to it."""
+"""Listing and revoking leases."""
 
-from __future__ import annotations
-
+import contextlib
 import json
 
 import pytest
-from statehouse.models.leases import LeaseHolder
-
-from tests.unit.cli.fake_history import FIRST_COMMIT_AT
+from statehouse.errors import StatehouseError
 
 
 @pytest.fixture(autouse=True)
-def _held(fake):
-    fake.leases = [
-        LeaseHolder("a", "", "worker 1", 10.0, 3, FIRST_COMMIT_AT),
-        LeaseHolder("b", "map", "worker 2", 0.5, 4, FIRST_COMMIT_AT),
-    ]
+def _held(client, ts):
+    claim = client.claim("a", ttl=600, holder="worker 1")
+    lease = client.lease("b", "map", ttl=600.5, holder="worker 2")
+    # Releasing a lease that the test revoked may raise.
+    with contextlib.suppress(StatehouseError), claim, lease:
+        yield
 
 
-def test_the_list_tells_claims_from_leases(ctl):
-    claim, lease = ctl("lease", "list").out.splitlines()[1:]
-    assert claim.startswith("a      (claim)  worker 1  10 s")
-    assert lease.startswith("b      map      worker 2  0.5 s")
+def test_list_distinguishes_claims_from_leases(ctl, ts):
+    claim, lease = ctl("lease", "list").lines[1:]
+    assert claim.startswith("a      (claim)  worker 1  600 s")
+    assert lease.startswith("b      map      worker 2  600.5 s")
     (only,) = json.loads(ctl("lease", "list", "b", "-o", "json").out)
-    assert (only["holder"], only["commit_ts"]) == ("worker 2", 4)
+    assert (only["holder"], only["commit_ts"]) == ("worker 2", ts(2))
 
 
-def test_an_operator_ends_what_hangs(ctl, fake):
-    assert ctl("lease", "end", "b", "map").out == "ended map\n"
-    assert ctl("lease", "end", "a").out == "ended the claim\n"
-    assert fake.leases == []
-    assert ctl("lease", "end", "a").code == 1
-    assert ctl("lease", "list").out == "Nobody holds a lease.\n"
+def test_revoke(ctl, client):
+    assert ctl("lease", "revoke", "b", "map").out == "revoked map\n"
+    assert ctl("lease", "revoke", "a").out == "revoked the claim\n"
+    assert client.list_leases() == []
+    assert ctl("lease", "revoke", "a").code == 1
+    assert ctl("lease", "list").out == "No active leases.\n"

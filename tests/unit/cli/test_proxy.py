@@ -1,11 +1,9 @@
-"""`proxy` passes calls on as the user that all other commands are, too."""
-
-from __future__ import annotations
+"""The `proxy` command."""
 
 from statehouse.cli.main import run
 
 
-def test_a_token_of_the_environment_counts(monkeypatch, tmp_path):
+def test_uses_the_token_from_the_environment(monkeypatch, tmp_path):
     configs = []
 
     class Proxy:
@@ -23,7 +21,7 @@ def test_a_token_of_the_environment_counts(monkeypatch, tmp_path):
     assert config.credentials.token == "sh_1_secret"
 
 
-def test_a_file_is_no_socket(tmp_path, capsys):
+def test_regular_file_is_not_replaced(tmp_path, capsys):
     (tmp_path / "file").write_text("mine")
     assert run(["proxy", "--socket", str(tmp_path / "file")]) == 1
-    assert "no socket" in capsys.readouterr().err
+    assert "not a socket" in capsys.readouterr().err

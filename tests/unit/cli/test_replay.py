@@ -1,113 +1,214 @@
-"""History: replay, tail, inspect."""
-
-from __future__ import annotations
+"""The `replay`, `tail` and `inspect` commands."""
 
 import json
+import re
 
 import pytest
+from statehouse.formatting import format_ts
+from statehouse.models.state import Snapshot
+
+from statehouse import Statehouse
 
 
 @pytest.fixture
-def history(ctl):
-    """Twelve commits of agent a: keys k00 to k11, the values their numbers."""
+def history(client, ts):
+    """Write the keys k00 to k11 of agent a, one per commit."""
     for number in range(12):
-        ctl("put", "a", f"k{number:02}", str(number))
+        client.put("a", f"k{number:02}", number, actor="me")
 
 
-def _lines(ended):
-    assert ended.code == 0
-    return ended.out.splitlines()
+def keys(result):
+    return [re.search(r"key=(\S+)", line)[1] for line in result.lines]
 
 
-@pytest.mark.usefixtures("history")
-def test_replay_is_one_readable_line_an_operation(ctl):
-    lines = _lines(ctl("replay", "a"))
+def test_replay_prints_one_line_per_operation(ctl, client, ts, history):
+    lines = ctl("replay", "a").lines
     assert len(lines) == 12
     assert lines[0].split() == [
-        *("2031-05-01", "12:00:00Z", "ts=1"),
-        *("agent=a", "WRITE", "key=k00", "v=1", "0", "statehousectl"),
+        *format_ts(client.get_state("a", "k00").committed_at).split(),
+        *(f"ts={ts(1)}", f"ns={client.namespace}", "agent=a", "WRITE", "key=k00", "v=1", "0", "me"),
     ]
 
 
-def test_a_line_has_what_the_next_command_needs(ctl):
-    key = "plan/" + "step-by-step/" * 9 + "end"
-    ctl("put", "a", key, "1", "--reason", "it rained")
-    (line,) = _lines(ctl("replay", "a"))
+def test_fields_of_a_line_can_be_pasted_into_other_commands(ctl):
+    ctl("put", "a", "plan/" + "step-by-step/" * 9 + "end", 1, "--reason", "it rained")
+    (line,) = ctl("replay", "a").lines
     fields = dict(field.split("=") for field in line.split() if "=" in field)
     assert line.endswith("statehousectl: it rained")
     assert ctl("get", fields["agent"], fields["key"], "--at", fields["ts"]).code == 0
-    assert ctl("replay", "a", "--until", " ".join(line.split()[:2])).code == 0
+    assert ctl("replay", "a", "--start-ts", " ".join(line.split()[:2])).lines == [line]
 
 
-@pytest.mark.usefixtures("history")
-def test_replay_bounds_are_inclusive(ctl):
-    lines = _lines(ctl("replay", "a", "--start-ts", "3", "--end-ts", "5"))
-    assert [line.split()[5] for line in lines] == ["key=k02", "key=k03", "key=k04"]
+def test_bounds_are_inclusive(ctl, ts, history):
+    assert keys(ctl("replay", "a", "--start-ts", ts(3), "--end-ts", ts(5))) == ["k02", "k03", "k04"]
 
 
-@pytest.mark.usefixtures("history")
-@pytest.mark.parametrize("form", [[], ["--json"]])
-def test_limit_bounds_what_is_shown(ctl, form):
-    assert len(_lines(ctl("replay", "a", "--limit", "4", *form))) == 4
-    assert len(_lines(ctl("replay", "a", "--limit", "0", *form))) == 12
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_limit(ctl, history, options):
+    assert len(ctl("replay", "a", "--limit", 4, *options).lines) == 4
+    assert len(ctl("replay", "a", "--limit", 0, *options).lines) == 12
 
 
-@pytest.mark.usefixtures("history")
-@pytest.mark.parametrize("form", [["--json"], ["-o", "json"]])
-def test_replay_as_json_is_one_event_a_line(ctl, form):
-    events = [json.loads(line) for line in _lines(ctl("replay", "a", *form))]
-    assert [event["commit_ts"] for event in events] == list(range(1, 13))
+@pytest.mark.parametrize("options", [["--json"], ["-o", "json"]])
+def test_json_has_one_event_per_line(ctl, ts, history, options):
+    events = [json.loads(line) for line in ctl("replay", "a", *options).lines]
+    assert [event["commit_ts"] for event in events] == list(range(ts(1), ts(13)))
     assert events[0]["operations"][0]["value"] == 0
     assert {"txn_id", "namespace", "agent_id"} <= events[0].keys()
 
 
-@pytest.mark.usefixtures("history")
-def test_replay_asks_for_what_was_read_and_replaced(ctl, fake):
-    ctl("replay", "a", "--with-reads", "--with-before", "--preview-bytes", "9")
-    assert fake.asked_for == {"with_reads": True, "with_before": True, "preview_bytes": 9}
+def test_reads_previous_values_and_previews(ctl, client):
+    client.put("a", "input", 1)
+    client.put("a", "k", "old")
+    with client.begin_transaction() as tx:
+        tx.write("a", "k", "x" * 100 * tx.get("a", "input"))
+    options = ["--with-reads", "--with-before", "--preview-bytes", 9]
+    plain, detailed = (ctl("replay", "a", "--json", *extra).lines[-1] for extra in ([], options))
+    assert [part in plain for part in ('"input"', '"old"', "x" * 100)] == [False, False, True]
+    assert [part in detailed for part in ('"input"', '"old"', "x" * 100)] == [True, True, False]
 
 
-@pytest.mark.usefixtures("history")
-def test_verbose_replay_shows_payloads(ctl):
-    shown = ctl("replay", "a", "--verbose", "--limit", "1").out
-    assert "payload:" in shown
-    assert "txn=" in shown
+def test_verbose_shows_payloads(ctl, history):
+    text = ctl("replay", "a", "--verbose", "--limit", 1).out
+    assert "payload:" in text
+    assert "txn=" in text
 
 
-def test_an_empty_history_is_a_sentence_for_people_and_nothing_for_programs(ctl):
-    assert ctl("replay", "nobody").out == "Agent 'nobody' has no events there.\n"
+def test_empty_history(ctl):
+    for options in ([], ["--step"]):
+        assert ctl("replay", "a", *options).out == "Agent 'a' has no events in that range.\n"
     for command in ("replay", "tail"):
-        assert ctl(command, "nobody", "-o", "json").out == ""
+        assert ctl(command, "a", "-o", "json").out == ""
+    assert "Events: 0" in ctl("inspect", "a").out
+    assert json.loads(ctl("inspect", "a", "-o", "json").out)["key_count"] == 0
 
 
-@pytest.mark.usefixtures("history")
-def test_tail_shows_the_last_operations(ctl):
-    assert [line.split()[5] for line in _lines(ctl("tail", "a", "-n", "2"))] == [
-        "key=k10",
-        "key=k11",
+def test_tail_shows_the_last_operations(ctl, history):
+    assert keys(ctl("tail", "a", "-n", 2)) == ["k10", "k11"]
+    assert len(ctl("tail", "a").lines) == 10
+    assert ctl("tail", "a", "-n", 0).lines == []
+    assert len(ctl("tail", "a", "-n", 3, "-o", "json").lines) == 3
+
+
+def test_inspect_summarizes_keys_and_events(ctl, history):
+    result = ctl("inspect", "a")
+    assert {"Keys: 12", "  ... and 2 more", "Events: 12"} <= set(result.lines)
+    assert "key=k11" in result.lines[-1]
+    assert "key=k05" not in result.out
+
+
+def test_inspect_as_json(ctl, ts, history):
+    summary = json.loads(ctl("inspect", "a", "-o", "json").out)
+    assert (summary["key_count"], summary["event_count"], summary["served_at"]) == (12, 12, ts(12))
+    assert [event["commit_ts"] for event in summary["recent"]] == list(range(ts(8), ts(13)))
+
+
+@pytest.fixture
+def written(ctl):
+    """Agent a has the commits 1, 3, 4 and 5."""
+    ctl("put", "a", "goal", '{"find": "water", "way": [1, 2]}', "--reason", "it is dry")
+    ctl("put", "other", "k", 1)
+    ctl("put", "a", "goal", '{"find": "shade", "way": [1, 2, 3]}')
+    ctl("put", "a", "note", '"hot"')
+    ctl("delete", "a", "note")
+
+
+@pytest.fixture
+def step(ctl, written):
+    def step(*commands, options=()):
+        return ctl("replay", "a", "--step", *options, stdin="\n".join(commands) + "\n")
+
+    return step
+
+
+@pytest.fixture
+def visited(ts):
+    """Return the commits that a step session showed, numbered from the start of the test."""
+    return lambda result: [
+        int(line.split()[1]) - ts(0) for line in result.lines if line.startswith("commit_ts")
     ]
-    assert len(_lines(ctl("tail", "a"))) == 10
-    assert _lines(ctl("tail", "a", "-n", "0")) == []
-    assert len(_lines(ctl("tail", "a", "-n", "3", "-o", "json"))) == 3
 
 
-@pytest.mark.usefixtures("history")
-def test_inspect_counts_keys_and_events_and_shows_the_last_activity(ctl):
-    shown = ctl("inspect", "a").out
-    assert "Keys: 12\n" in shown
-    assert "  ... and 2 more\n" in shown
-    assert "Events: 12\n" in shown
-    assert "key=k11" in shown.splitlines()[-1]
-    assert "key=k05" not in shown
+def test_step_shows_metadata_and_changes(step, client):
+    headers = [f"commit_ts {e.commit_ts}  {format_ts(e.committed_at)}" for e in client.replay("a")]
+    assert step("n", "n", "n", "q").lines == [
+        headers[0],
+        '  actor: "statehousectl"',
+        '  reason: "it is dry"',
+        '  + goal v1  {"find":"water","way":[1,2]}',
+        headers[1],
+        '  actor: "statehousectl"',
+        '  ~ goal v2  {"find":"shade","way":[1,2,3]}',
+        '      ~ find: "water" -> "shade"',
+        "      + way[2]: 3",
+        headers[2],
+        '  actor: "statehousectl"',
+        '  + note v1  "hot"',
+        headers[3],
+        '  actor: "statehousectl"',
+        "  - note v2",
+    ]
 
 
-@pytest.mark.usefixtures("history")
-def test_inspect_as_json_is_one_document(ctl):
-    document = json.loads(ctl("inspect", "a", "-o", "json").out)
-    assert (document["key_count"], document["event_count"], document["served_at"]) == (12, 12, 12)
-    assert [event["commit_ts"] for event in document["recent"]] == [8, 9, 10, 11, 12]
+def test_step_moves_forward_back_and_to_a_point(step, visited, client, ts):
+    last = client.get_state("a", "note").committed_at.isoformat()
+    result = step("", "n", "p", f"g {ts(4)}", f"g {ts(2)}", f"g {last}")
+    assert visited(result) == [1, 3, 4, 3, 4, 3, 5]
+    assert result.err == ""
 
 
-def test_inspect_of_nobody_is_valid(ctl):
-    assert "Events: 0" in ctl("inspect", "nobody").out
-    assert json.loads(ctl("inspect", "nobody", "-o", "json").out)["key_count"] == 0
+def test_step_stays_in_place_at_either_end_and_on_invalid_input(step, visited, ts):
+    result = step("p", f"g {ts(5)}", "n", f"g {ts(99)}", "g nowhere", "g", "fly", "p")
+    assert visited(result) == [1, 5, 4]
+    notes = result.err.splitlines()
+    assert notes[:2] == ["this is the first event", "this is the last event"]
+    expected = zip((f"after {ts(99)}", "nowhere", "expected", "'fly'"), notes[2:], strict=True)
+    assert all(word in note for word, note in expected), notes
+
+
+def test_step_survives_invalid_utf8(ctl, written, visited):
+    assert visited(ctl("replay", "a", "--step", stdin=b"\xff\nn\n")) == [1, 3]
+
+
+def test_step_help(step):
+    assert [line[0] for line in step("h").err.splitlines()] == ["n", "g", "s", "q"]
+
+
+def test_step_shows_the_state_at_the_current_event(step, ts):
+    lines = step("s", f"g {ts(4)}", "s", "s goal", "s draft").lines
+    assert lines.count(f"state at commit_ts {ts(1)}: 1 keys") == 1
+    state = lines[lines.index(f"state at commit_ts {ts(4)}: 2 keys") + 1 :]
+    assert state[:2] == ['  goal v2  {"find":"shade","way":[1,2,3]}', '  note v1  "hot"']
+    assert state[2:4] == ["goal v2", "{"]
+
+
+def test_step_respects_bounds_and_runs(ctl, step, visited, client, ts):
+    assert visited(step("n", "n", options=("--start-ts", ts(2), "--until", ts(3)))) == [3]
+    assert visited(step("n", f"g {ts(1)}", options=("--start-ts", ts(2)))) == [3, 4, 3]
+    client.put("a", "goal", 1, run_id="r-1")
+    assert visited(step("n", options=("--run", "r-1"))) == [6]
+    assert len(ctl("replay", "a", "--run", "r-1").lines) == 1
+
+
+def test_step_as_json(step, ts):
+    lines = step("n", "s", "s goal", "h", options=("--json",)).lines
+    first, second, state, record = map(json.loads, lines)
+    assert (first["commit_ts"], second["commit_ts"]) == (ts(1), ts(3))
+    assert list(state["records"]) == ["goal"]
+    assert record["version"] == 2
+
+
+def test_verify_compares_replayed_and_stored_state(ctl, ts, written):
+    assert ": 1 keys, state hash" in ctl("replay", "a", "--verify").lines[0]
+    document = json.loads(ctl("replay", "a", "--verify", "--until", ts(4), "-o", "json").out)
+    assert (document["ok"], document["commit_ts"], document["keys"]) == (True, ts(4), 2)
+    assert document["replayed_hash"] == document["state_hash"]
+
+
+def test_verify_fails_on_a_mismatch(ctl, client, ts, written, monkeypatch):
+    forged = Snapshot(client.namespace, "a", ts(5), {})
+    monkeypatch.setattr(Statehouse, "snapshot", lambda *_, **__: forged)
+    result = ctl("replay", "a", "--verify")
+    assert (result.code, result.out) == (1, "")
+    assert "statehousectl verify" in result.err
+    assert json.loads(ctl("replay", "a", "--verify", "-o", "json").out)["ok"] is False

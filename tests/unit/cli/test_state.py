@@ -1,112 +1,207 @@
-"""Reading: get, keys, agents, namespaces."""
-
-from __future__ import annotations
+"""Reading and writing keys, and listing agents and namespaces."""
 
 import json
+from datetime import timedelta, timezone
 
 import pytest
+from statehouse.errors import OutcomeUnknownError
+from statehouse.formatting import format_ts
+from statehouse.testing import Server
+
+from statehouse import Transaction
 
 
 @pytest.fixture
 def written(ctl):
-    """Key k of agent a: {"n": 1}, then {"n": 2}, then deleted; key other stays."""
+    """Write key k of agent a twice and delete it, then write other/key."""
     ctl("put", "a", "k", '{"n": 1}')
     ctl("put", "a", "k", '{"n": 2}')
     ctl("delete", "a", "k")
     ctl("put", "a", "other/key", '"text"')
 
 
-@pytest.mark.usefixtures("written")
-def test_get_shows_version_commit_and_the_indented_value(ctl):
-    shown = ctl("get", "a", "other/key")
-    assert shown.code == 0
-    assert shown.out.startswith("Key: other/key\nVersion: 1\nCommit TS: 4\n")
-    assert shown.out.endswith('Value:\n"text"\n')
+def test_get_shows_version_commit_and_value(ctl, ts, written):
+    result = ctl("get", "a", "other/key")
+    assert result.lines[:3] == ["Key: other/key", "Version: 1", f"Commit TS: {ts(4)}"]
+    assert result.out.endswith('Value:\n"text"\n')
 
 
-@pytest.mark.usefixtures("written")
 @pytest.mark.parametrize("flag", [["--json-output"], ["-o", "json"]])
-def test_get_as_json_is_one_document(ctl, flag):
-    shown = json.loads(ctl("get", "a", "k", "--version", "2", *flag).out)
-    assert (shown["key"], shown["version"], shown["commit_ts"]) == ("k", 2, 2)
-    assert shown["value"] == {"n": 2}
+def test_get_as_json(ctl, ts, written, flag):
+    record = json.loads(ctl("get", "a", "k", "--version", 2, *flag).out)
+    assert (record["key"], record["version"], record["commit_ts"]) == ("k", 2, ts(2))
+    assert record["value"] == {"n": 2}
 
 
-@pytest.mark.usefixtures("written")
-@pytest.mark.parametrize(
-    ("point", "expected"),
-    [
-        (["--at", "1"], 1),
-        (["--at", "2031-05-01T12:01:30Z"], 2),
-        (["--at", "2031-05-01T14:00:30+02:00"], 1),
-        (["--version", "1"], 1),
-    ],
-)
-def test_get_reads_any_point_of_history(ctl, point, expected):
-    assert json.loads(ctl("get", "a", "k", "-o", "json", *point).out)["value"] == {"n": expected}
+def test_get_at_a_commit_timestamp_or_version(ctl, client, ts, written):
+    def value(*point):
+        return json.loads(ctl("get", "a", "k", "-o", "json", *point).out)["value"]["n"]
+
+    first, second = (client.get_state("a", "k", version=n).committed_at for n in (1, 2))
+    assert value("--at", ts(1)) == 1
+    assert value("--at", second.isoformat()) == 2
+    assert value("--at", first.astimezone(timezone(timedelta(hours=2))).isoformat()) == 1
+    assert value("--version", 1) == 1
 
 
-@pytest.mark.usefixtures("written")
-def test_a_long_value_is_cut_on_demand(ctl):
-    shown = ctl("get", "a", "other/key", "--preview-bytes", "3").out
-    assert shown.endswith("Value: tex... (1000 bytes)\n")
+def test_get_truncates_to_preview_bytes(ctl):
+    ctl("put", "a", "k", "--string", "x" * 998)
+    assert ctl("get", "a", "k", "--preview-bytes", 3).out.endswith('"xx... (1000 bytes)\n')
 
 
-@pytest.mark.usefixtures("written")
-def test_a_version_that_never_was_is_named(ctl):
-    ended = ctl("get", "a", "k", "--version", "99")
-    assert (ended.code, ended.err) == (
-        1,
-        "Version not found: agent 'a' has no version 99 of 'k'\n",
+def test_get_of_an_unknown_version(ctl, written):
+    result = ctl("get", "a", "k", "--version", 99)
+    assert result.code == 1
+    assert result.err == "Version not found: agent 'a' has no version 99 of 'k'\n"
+
+
+def test_get_pretty_is_one_line(ctl, client, written):
+    timestamp = format_ts(client.get_state("a", "other/key").committed_at)
+    assert ctl("get", "a", "other/key", "--pretty").out == f'{timestamp}  other/key  "text"\n'
+
+
+def test_get_of_a_deleted_key_names_the_commit(ctl, ts, written):
+    result = ctl("get", "a", "k")
+    assert (result.code, result.out) == (1, "")
+    assert (
+        result.err == f"Key not found: 'k' of agent 'a' was deleted by commit {ts(3)} (version 3)\n"
     )
 
 
-@pytest.mark.usefixtures("written")
-def test_get_pretty_is_one_line_with_the_time(ctl):
-    shown = ctl("get", "a", "other/key", "--pretty").out
-    assert shown == '2031-05-01 12:03:00Z  other/key  "text"\n'
+def test_get_of_a_missing_key_fails_but_prints_valid_json(ctl):
+    result = ctl("get", "a", "missing", "-o", "json")
+    assert result.code == 1
+    assert json.loads(result.out)["exists"] is False
+    assert result.err.startswith("Key not found")
 
 
-@pytest.mark.usefixtures("written")
-def test_a_deleted_key_is_not_found_and_says_when_it_went(ctl):
-    missing = ctl("get", "a", "k")
-    assert (missing.code, missing.out) == (1, "")
-    assert missing.err == "Key not found: 'k' of agent 'a' was deleted by commit 3, its version 3\n"
-
-
-def test_a_key_never_written_is_not_found_and_still_valid_json(ctl):
-    missing = ctl("get", "a", "nothing", "-o", "json")
-    assert missing.code == 1
-    assert json.loads(missing.out)["exists"] is False
-    assert missing.err.startswith("Key not found")
-
-
-def test_nested_values_and_raw_bytes_can_be_shown(ctl, tmp_path):
+def test_get_shows_nested_values_and_bytes(ctl):
     ctl("put", "a", "deep", '{"a": [{"b": [1, null, 9007199254740993]}]}')
     assert "9007199254740993" in ctl("get", "a", "deep").out
-    (tmp_path / "raw").write_bytes(b"\x00\xff")
-    ctl("put", "a", "raw", "--bytes-file", str(tmp_path / "raw"))
+    ctl("put", "a", "raw", "--bytes-file", "-", stdin=b"\x00\xff")
     assert "Value: 2 bytes" in ctl("get", "a", "raw").out
     assert json.loads(ctl("get", "a", "raw", "-o", "json").out)["value_base64"] == "AP8="
 
 
-@pytest.mark.usefixtures("written")
-def test_keys_lists_the_live_ones_with_a_total(ctl):
+def test_keys_lists_live_keys(ctl, ts, written):
     assert ctl("keys", "a").out == "Keys of agent a:\n  • other/key\nTotal: 1\n"
-    assert json.loads(ctl("keys", "a", "--at", "2", "-o", "json").out) == ["k"]
+    assert json.loads(ctl("keys", "a", "--at", ts(2), "-o", "json").out) == ["k"]
     assert json.loads(ctl("keys", "a", "--prefix", "oth", "-o", "json").out) == ["other/key"]
 
 
-def test_empty_lists_are_sentences_for_people_and_valid_json_for_programs(ctl):
-    for command in (["keys", "a"], ["agents"], ["namespaces"]):
-        empty = ctl(*command)
-        assert (empty.code, empty.out.endswith(".\n")) == (0, True)
-        assert json.loads(ctl(*command, "-o", "json").out) == []
+def test_keys_paginates(ctl):
+    for key in "abc":
+        ctl("put", "a", key, 1)
+    assert json.loads(ctl("keys", "a", "--limit", 2, "--reverse", "-o", "json").out) == ["c", "b"]
+    assert json.loads(ctl("keys", "a", "--after", "b", "-o", "json").out) == ["c"]
 
 
-@pytest.mark.usefixtures("written")
-def test_agents_and_namespaces_are_listed(ctl):
-    ctl("--namespace", "other", "put", "b", "k", "1")
+def test_empty_lists_print_a_sentence_or_an_empty_json_list(ctl):
+    with Server() as empty:
+        for command in (["keys", "a"], ["agents"], ["namespaces"]):
+            (line,) = ctl("--url", empty.url, *command).lines
+            assert line.endswith(".")
+            assert json.loads(ctl("--url", empty.url, *command, "-o", "json").out) == []
+
+
+def test_agents_and_namespaces(ctl, client, written):
+    other = f"{client.namespace}-other"
+    ctl("--namespace", other, "put", "b", "k", 1)
     assert ctl("agents").out == "a\n"
-    assert ctl("agents", "--namespace", "other").out == "b\n"
-    assert ctl("namespaces").out == "default\nother\n"
+    assert ctl("agents", "--namespace", other).out == "b\n"
+    assert {client.namespace, other} <= set(ctl("namespaces").lines)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "stored"),
+    [
+        (['{"a": [1, 2.5, null]}'], {"a": [1, 2.5, None]}),
+        (["9007199254740993"], 9007199254740993),
+        (["--json", "true"], True),
+        (["--string", "true"], "true"),
+        (["--string", ""], ""),
+    ],
+)
+def test_put_parses_the_value(ctl, client, arguments, stored):
+    assert ctl("put", "a", "k", *arguments).code == 0
+    assert client.get("a", "k") == stored
+
+
+def test_put_reads_stdin(ctl, client):
+    assert ctl("put", "a", "k", "-", stdin='{"from": "stdin"}').code == 0
+    assert ctl("put", "a", "s", "-", "--string", stdin="ä text\n").code == 0
+    assert (client.get("a", "k"), client.get("a", "s")) == ({"from": "stdin"}, "ä text\n")
+
+
+def test_put_rejects_invalid_utf8_on_stdin(ctl, client):
+    result = ctl("put", "a", "k", "-", stdin=b"\xff")
+    assert (result.code, "--bytes-file -" in result.err) == (2, True)
+    assert client.list_agents() == []
+
+
+def test_put_reports_version_and_commit(ctl, ts):
+    assert ctl("put", "a", "k", 1).out == f"wrote k: version 1, commit_ts {ts(1)}\n"
+    document = json.loads(ctl("put", "a", "k", 2, "-o", "json").out)
+    assert document == {"agent_id": "a", "key": "k", "version": 2, "commit_ts": ts(2)}
+
+
+def test_put_records_actor_and_reason(ctl, client):
+    ctl("put", "a", "k", 1, "--reason", "manual fix")
+    (event,) = client.replay("a")
+    assert (event.metadata.actor, event.metadata.reason) == ("statehousectl", "manual fix")
+
+
+@pytest.mark.parametrize("condition", [["--if-absent"], ["--if-version", 7]])
+def test_failed_condition_writes_nothing(ctl, client, ts, condition):
+    ctl("put", "a", "k", 1)
+    result = ctl("put", "a", "k", 2, *condition)
+    assert (result.code, result.out) == (1, "")
+    assert result.err.startswith("Error: ")
+    assert client.head().commit_ts == ts(1)
+
+
+def test_satisfied_conditions_write(ctl):
+    assert ctl("put", "a", "k", 1, "--if-absent").code == 0
+    assert ctl("put", "a", "k", 2, "--if-version", 1).code == 0
+    assert ctl("delete", "a", "k", "--if-version", 2).code == 0
+    assert ctl("put", "a", "k", 3, "--if-absent").code == 0
+
+
+def test_unknown_outcome_explains_how_to_check(ctl, fail):
+    fail(Transaction, "commit", OutcomeUnknownError("commit the same object again"))
+    result = ctl("put", "a", "k", 1)
+    assert (result.code, result.out) == (1, "")
+    assert "may or may not" in result.err
+    assert "statehousectl get a k" in result.err
+
+
+def test_delete_leaves_a_tombstone(ctl, client, ts):
+    ctl("put", "a", "k", 1)
+    assert ctl("delete", "a", "k").out == f"deleted k: version 2, commit_ts {ts(2)}\n"
+    assert list(client.replay("a"))[1].operations[0].deleted
+
+
+def test_delete_of_a_missing_key_fails_and_writes_nothing(ctl, client, ts):
+    result = ctl("delete", "a", "k")
+    assert (result.code, "Key not found" in result.err) == (1, True)
+    assert client.head().commit_ts == ts(0)
+
+
+def test_increment_accepts_a_negative_amount(ctl, ts):
+    assert ctl("increment", "a", "n").out == f"n is 1: version 1, commit_ts {ts(1)}\n"
+    assert json.loads(ctl("increment", "a", "n", -5, "-o", "json").out)["value"] == -4
+
+
+def test_revert_reports_the_new_commit(ctl, client, ts, written):
+    result = ctl("revert", "a", ts(4), "--reason", "a mistake")
+    assert result.out == f"reverted commit {ts(4)} of agent a: commit_ts {ts(5)}\n"
+    assert client.list_keys("a") == []
+    assert json.loads(ctl("revert", "a", ts(5), "-o", "json").out) == {"commit_ts": ts(6)}
+    assert ctl("revert", "a", 0).code == 2
+
+
+def test_rollback_requires_a_point_and_reports_no_differences(ctl, ts):
+    ctl("put", "a", "k", 1)
+    assert "--at" in ctl("rollback", "a").err
+    assert ctl("rollback", "a", "--at", ts(1)).out == "No differences; nothing was written.\n"
+    assert ctl("rollback", "a", "--at", 0).out == f"rolled back agent a: commit_ts {ts(2)}\n"

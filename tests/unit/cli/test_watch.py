@@ -1,52 +1,58 @@
-"""Following: watch, with and without a cursor, and the cursors themselves."""
-
-from __future__ import annotations
+"""The `watch` and `cursor` commands."""
 
 import json
 
 import pytest
 
+from statehouse import Statehouse
+
+
+@pytest.fixture(autouse=True)
+def _written(client, ts):
+    for number in range(4):
+        client.put("a", f"k{number}", number)
+    client.put("b", "k", 1)
+
 
 @pytest.fixture
-def written(ctl):
-    for number in range(4):
-        ctl("put", "a", f"k{number}", str(number))
-    ctl("put", "b", "k", "1")
+def commits(ts):
+    """Return the commits in JSON output, numbered from the start of the test."""
+    return lambda result: [json.loads(line)["commit_ts"] - ts(0) for line in result.lines]
 
 
-def _commits(ended):
-    assert ended.code == 0, ended.err
-    return [json.loads(line)["commit_ts"] for line in ended.out.splitlines()]
+def test_watch_starts_after_a_commit(ctl, ts, commits):
+    def watch(*arguments):
+        return commits(ctl("watch", *arguments, "-o", "json"))
+
+    assert watch("a", "--after", ts(2), "--limit", 2) == [3, 4]
+    assert watch("--after", 0, "--limit", 5) == [1, 2, 3, 4, 5]
+    assert watch("a", "--after", 0, "--prefix", "k3", "--limit", 1) == [4]
+    assert "key=k3" in ctl("watch", "a", "--after", ts(3), "--limit", 1).out
+    assert "payload" in ctl("watch", "a", "--after", ts(3), "--limit", 1, "--verbose").out
 
 
-@pytest.mark.usefixtures("written")
-def test_watch_shows_what_comes_after_a_point(ctl):
-    assert _commits(ctl("watch", "a", "--after", "2", "-o", "json")) == [3, 4]
-    assert _commits(ctl("watch", "--after", "0", "-o", "json")) == [1, 2, 3, 4, 5]
-    assert _commits(ctl("watch", "a", "-o", "json")) == []
-    assert _commits(ctl("watch", "b", "--after", "0", "--limit", str(2**64), "-o", "json")) == [5]
-    assert _commits(ctl("watch", "a", "--after", "0", "--prefix", "k3", "-o", "json")) == [4]
-    lines = ctl("watch", "a", "--after", "3").out.splitlines()
-    assert [line.split()[5] for line in lines] == ["key=k3"]
-    assert "payload" in ctl("watch", "a", "--after", "3", "--verbose").out
+def test_watch_defaults_to_new_events_and_accepts_any_limit(ctl, monkeypatch):
+    calls = []
+    monkeypatch.setattr(Statehouse, "watch", lambda *_, **options: calls.append(options) or [])
+    assert ctl("watch", "a", "--limit", 2**64).code == 0
+    assert calls == [{"prefix": "", "after": None}]
 
 
-@pytest.mark.usefixtures("written")
-def test_a_named_watch_goes_on_behind_what_it_has_shown(ctl):
-    named = ("watch", "a", "--subscribe", "mailer", "-o", "json")
-    assert _commits(ctl(*named, "--after", "0", "--limit", "3")) == [1, 2, 3]
-    again = ctl(*named, "--after", "0")
-    assert _commits(again) == [4]
-    assert "goes on there; to begin anew: statehousectl cursor delete mailer" in again.err
-    assert _commits(ctl(*named)) == []
+def test_subscription_resumes_after_the_last_event_shown(ctl, client, commits):
+    command = ("watch", "a", "--subscribe", "mailer", "-o", "json")
+    assert commits(ctl(*command, "--after", 0, "--limit", 3)) == [1, 2, 3]
+    resumed = ctl(*command, "--after", 0, "--limit", 1)
+    assert commits(resumed) == [4]
+    assert "to start over: statehousectl cursor delete mailer" in resumed.err
+    commit_ts = client.put("a", "new", 1)
+    assert json.loads(ctl(*command, "--limit", 1).out)["commit_ts"] == commit_ts
 
 
-@pytest.mark.usefixtures("written")
-def test_cursors_are_listed_and_deleted(ctl):
-    assert ctl("cursor", "list").out == "Namespace 'default' has no cursors.\n"
-    ctl("watch", "a", "--subscribe", "mailer", "--after", "0")
-    listed = [line.split() for line in ctl("cursor", "list").out.splitlines()]
-    assert listed == [["NAME", "THROUGH", "AGENT", "PREFIX"], ["mailer", "4", "a"]]
-    assert json.loads(ctl("cursor", "list", "-o", "json").out)[0]["position"] == 4
+def test_cursors_are_listed_and_deleted(ctl, client, ts):
+    assert ctl("cursor", "list").out == f"Namespace {client.namespace!r} has no cursors.\n"
+    ctl("watch", "a", "--subscribe", "mailer", "--after", 0, "--limit", 4)
+    rows = [line.split() for line in ctl("cursor", "list").lines]
+    assert rows == [["NAME", "POSITION", "AGENT", "PREFIX"], ["mailer", str(ts(4)), "a"]]
+    assert json.loads(ctl("cursor", "list", "-o", "json").out)[0]["position"] == ts(4)
     assert ctl("cursor", "delete", "mailer").out == "deleted cursor mailer\n"
     assert json.loads(ctl("cursor", "list", "-o", "json").out) == []

@@ -1,0 +1,126 @@
+"""The `dump` and `load` commands."""
+
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from statehouse.cli.dump import BATCH_KEYS_MAX
+
+from statehouse import Statehouse, Transaction
+
+
+@pytest.fixture
+def written(client, ts):
+    client.put("a", "one", {"deep": [1, {"x": None}]})
+    client.put("a", "two", 9007199254740993)
+    client.put("a", "raw", b"\x00\xff")
+
+
+def test_dump_maps_each_key_to_its_record(ctl, ts, written):
+    dump = json.loads(ctl("dump", "a").out)
+    assert list(dump) == ["one", "raw", "two"]
+    expected = {"value": 9007199254740993, "version": 1, "commit_ts": ts(2), "served_at": ts(3)}
+    assert dump["two"] == expected
+    assert dump["raw"]["value_base64"] == "AP8="
+
+
+def test_dump_to_a_file_reports_the_commit(ctl, ts, written, tmp_path):
+    file = tmp_path / "dump.json"
+    result = ctl("dump", "a", "-o", file)
+    assert (result.code, result.out) == (0, "")
+    assert result.err == f"3 keys of a at commit_ts {ts(3)}, in {file}\n"
+    assert len(json.loads(file.read_text())) == 3
+
+
+def test_dump_at_an_earlier_point(ctl, ts, written):
+    assert list(json.loads(ctl("dump", "a", "--at", ts(1)).out)) == ["one"]
+
+
+def test_dump_as_text_has_one_line_per_key(ctl, client, ts, written):
+    header, *lines = ctl("dump", "a", "--format", "text").lines
+    assert header == f"# agent a, namespace {client.namespace}, commit_ts {ts(3)}"
+    assert len(lines) == 3
+
+
+def test_dump_of_an_unknown_agent_is_an_empty_object(ctl):
+    assert ctl("dump", "unknown").out == "{}\n"
+
+
+def test_dump_does_not_replace_a_pipe_or_symlink(ctl, written, tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    with ThreadPoolExecutor() as reader:
+        text = reader.submit((tmp_path / "pipe").read_text)
+        ctl("dump", "a", "-o", tmp_path / "pipe")
+        assert len(json.loads(text.result(30))) == 3
+    assert (tmp_path / "pipe").is_fifo()
+    (tmp_path / "link").symlink_to(tmp_path / "file")
+    ctl("dump", "a", "-o", tmp_path / "link")
+    assert len(json.loads((tmp_path / "file").read_text())) == 3
+    assert (tmp_path / "link").is_symlink()
+    assert len(json.loads(ctl("dump", "a", "-o", "-").out)) == 3
+
+
+def test_failed_dump_keeps_the_old_file(ctl, fail, tmp_path):
+    (tmp_path / "dump.json").write_text("old")
+    fail(Statehouse, "snapshot", OSError("disk error"))
+    result = ctl("dump", "a", "-o", tmp_path / "dump.json")
+    assert (result.code, result.err) == (1, "Error: disk error\n")
+    assert (tmp_path / "dump.json").read_text() == "old"
+
+
+def test_load_restores_a_dump(ctl, client, written):
+    dump = ctl("dump", "a").out
+    assert ctl("load", "b", "-", stdin=dump).out == "wrote 3 keys to b, 0 unchanged\n"
+    for key in ("one", "two", "raw"):
+        assert client.get("b", key) == client.get("a", key)
+
+
+def test_load_rejects_an_agent_that_has_keys(ctl, client, ts, written):
+    result = ctl("load", "a", "-", stdin='{"new": {"value": 1}}')
+    assert (result.code, "--merge" in result.err) == (1, True)
+    assert client.head().commit_ts == ts(3)
+
+
+def test_merge_writes_only_changed_keys(ctl, client, written):
+    dump = '{"two": {"value": 9007199254740993}, "one": {"value": 1.0}, "new": {"value": true}}'
+    document = json.loads(ctl("load", "a", "-", "--merge", "-o", "json", stdin=dump).out)
+    assert (document["keys"], document["written"]) == (3, 2)
+    (event,) = client.replay("a", last=1)
+    assert sorted(operation.key for operation in event.operations) == ["new", "one"]
+    assert ctl("load", "a", "-", "--merge", stdin=dump).out == "wrote 0 keys to a, 3 unchanged\n"
+
+
+def test_merge_distinguishes_integers_from_floats(ctl, client):
+    ctl("put", "a", "k", 1)
+    ctl("load", "a", "-", "--merge", stdin='{"k": {"value": 1.0}}')
+    assert repr(client.get("a", "k")) == "1.0"
+
+
+def test_load_batches_by_key_count(ctl, client, ts):
+    dump = {f"k{number}": {"value": number} for number in range(BATCH_KEYS_MAX + 1)}
+    document = json.loads(ctl("load", "a", "-", "-o", "json", stdin=json.dumps(dump)).out)
+    assert document["commits"] == [ts(1), ts(2)]
+    assert [len(event.operations) for event in client.replay("a")] == [BATCH_KEYS_MAX, 1]
+
+
+def test_load_batches_by_size(ctl, client, ts):
+    dump = {f"k{number}": {"value": "x" * 600_000} for number in range(3)}
+    assert ctl("load", "a", "-", stdin=json.dumps(dump)).code == 0
+    assert client.head().commit_ts == ts(3)
+
+
+def test_interrupted_load_explains_how_to_resume(ctl, fail):
+    fail(Transaction, "commit", KeyboardInterrupt())
+    result = ctl("load", "a", "-", stdin='{"k": {"value": 1}}')
+    assert (result.code, "after 0 of 1 keys; use --merge to resume" in result.err) == (130, True)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[1]", '{"k": 1}', '{"k": {}}', '{"k": {"value": null, "value_base64": "*"}}']
+)
+def test_invalid_dump_is_rejected_before_writing(ctl, client, ts, text):
+    result = ctl("load", "a", "-", stdin=text)
+    assert (result.code, result.out) == (1, "")
+    assert result.err.startswith("Error: ")
+    assert client.head().commit_ts == ts(0)
