@@ -321,7 +321,10 @@ def remove(settings: Settings, name: str) -> None:
 @command(group=cluster, name="transfer-leader", namespaced=False)
 @click.argument("name", default="")
 def transfer_leader(settings: Settings, name: str) -> None:
-    """Transfer leadership to NAME, or to the most up-to-date member."""
+    """Transfer leadership to another member.
+
+    NAME defaults to the most up-to-date member.
+    """
     leader = settings.client.cluster.transfer_leadership(name or None)
     document = {"leader_name": leader.name, "leader_address": leader.address, "term": leader.term}
     settings.show(document, f"{leader.name} is the leader in term {leader.term}")

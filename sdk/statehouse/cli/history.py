@@ -19,9 +19,8 @@ from statehouse.cli.settings import (
     version_option,
 )
 from statehouse.errors import StatehouseError
+from statehouse.formatting import format_ts, format_value_summary
 from statehouse.models.events import format_metadata
-from statehouse.formatting import format_ts
-from statehouse.formatting import format_value_summary
 from statehouse.models.history import FieldBlame, KeyVersion
 
 

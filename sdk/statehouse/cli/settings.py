@@ -117,8 +117,7 @@ class Settings:
         self, events: Iterable[ReplayEvent], verbose: bool = False
     ) -> Iterable[ReplayEvent | str]:
         """Return the events themselves with `-o json`, otherwise one string per operation."""
-        from statehouse.models.events import format_event_pretty
-        from statehouse.models.events import format_event_verbose
+        from statehouse.models.events import format_event_pretty, format_event_verbose
 
         if self.json:
             return events

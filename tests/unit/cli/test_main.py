@@ -199,7 +199,8 @@ def test_ctrl_c_exits_with_130(ctl, fail):
 )
 def test_ctrl_c_during_imports_exits_with_130_without_a_traceback(script, tmp_path):
     (tmp_path / "click.py").write_text("import signal; signal.raise_signal(signal.SIGINT)")
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    directory = ROOT if script == "statehoused" else ROOT / "sdk"
+    project = tomllib.loads((directory / "pyproject.toml").read_text())["project"]
     module, _, function = project["scripts"][script].partition(":")
     result = subprocess.run(
         [sys.executable, "-c", f"from {module} import {function}; {function}()"],
