@@ -20,8 +20,8 @@ services:
       - -c
       - |
         cd /etc/statehouse
-        if test -d secure; then exec statehousectl secure renew; fi
-        statehousectl secure init n1=n1 n2=n2 n3=n3
+        if test -d secure; then exec statehousectl cert renew; fi
+        statehousectl cert init n1=n1 n2=n2 n3=n3
     volumes: ["secure:/etc/statehouse"]
   n1:
     <<: *node

@@ -1,5 +1,5 @@
 # A three-node cluster. Create the certificates first, and keep the directory `secure`:
-#   statehousectl secure init statehouse-0=statehouse-0.statehouse \
+#   statehousectl cert init statehouse-0=statehouse-0.statehouse \
 #     statehouse-1=statehouse-1.statehouse statehouse-2=statehouse-2.statehouse
 #   for node in 0 1 2; do
 #     kubectl create secret generic statehouse-$node --from-file=secure/statehouse-$node; done

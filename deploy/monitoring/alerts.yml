@@ -84,7 +84,7 @@ groups:
       - alert: StatehouseCertificateExpiring
         expr: statehouse_certificate_end_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl secure renew."}
+        annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl cert renew."}
       - alert: StatehouseRestarts
         expr: changes(process_start_time_seconds[1h]) > 2 and on (job, instance) statehouse_build_info
         labels: {severity: warning}

@@ -136,4 +136,4 @@ tests:
         alertname: StatehouseCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1}
-            exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl secure renew."}
+            exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl cert renew."}

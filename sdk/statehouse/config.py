@@ -98,7 +98,7 @@ def _is_on(setting: str | None) -> bool:
 
 
 def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
-    """The endpoints and the credentials in a file that `statehousectl secure` made."""
+    """The endpoints and the credentials in a file that `statehousectl cert` made."""
     path = Path(file).absolute()
     try:
         # Before it is read: a file that changes meanwhile is read once more.
@@ -112,8 +112,8 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
         raise InvalidRequestError(f"credentials {file}: {error.strerror}") from None
     except (KeyError, ValueError) as error:
         raise InvalidRequestError(
-            f"credentials {file} lack {error}; give a file that `statehousectl access token "
-            "new` or `statehousectl secure` made"
+            f"credentials {file} lack {error}; give a file that `statehousectl token "
+            "create` or `statehousectl cert` made"
             if isinstance(error, KeyError)
             else f"credentials {file} are no TOML: {error}"
         ) from None

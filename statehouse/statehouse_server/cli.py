@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from statehouse._backup_format import BackupRefused
-from statehouse._ca import Authority, AuthorityRefused
-from statehouse._x509 import AUTHORITY_DAYS
+from statehouse._backup_format import BackupError
+from statehouse._ca import CAError, CertificateAuthority
+from statehouse._x509 import CA_DAYS
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
@@ -42,7 +42,7 @@ _EPOCH_MAX = 2**52
 """Epochs stay exact where JSON numbers are floats."""
 
 _REFUSALS = (
-    BackupRefused,
+    BackupError,
     CertificateError,
     BootstrapError,
     IdentityError,
@@ -108,7 +108,7 @@ def as_toml(value: object) -> str:
 def secured(settings: config.NodeConfig) -> config.NodeConfig:
     """The settings of a node, with certificates that it makes now if it secures itself.
 
-    It is an authority of its own then, with a folder as `statehousectl secure init` makes it.
+    It is an authority of its own then, with a folder as `statehousectl cert init` makes it.
     """
     if not settings.secures_itself:
         return settings
@@ -120,11 +120,11 @@ def secured(settings: config.NodeConfig) -> config.NodeConfig:
     now = datetime.fromtimestamp(time.time_ns() // 10**9, UTC)
     try:
         if not folder.exists():
-            Authority.create(folder, {settings.name: hosts}, address.port, now, AUTHORITY_DAYS)
+            CertificateAuthority.create(folder, {settings.name: hosts}, address.port, now, CA_DAYS)
         elif (folder / "ca.key").exists():  # An operator may have taken it away.
             # The node may have another address than before.
-            Authority(folder, now, AUTHORITY_DAYS).make_node(settings.name, hosts)
-    except AuthorityRefused as error:
+            CertificateAuthority(folder, now, CA_DAYS).issue_node(settings.name, hosts)
+    except CAError as error:
         raise CertificateError(str(error)) from None
     _log.info("This node secures itself; clients need", credentials=folder / "admin.toml")
     return dataclasses.replace(settings, secure=str(folder / settings.name))

@@ -96,7 +96,7 @@ class NodeConfig:
         "",
         "--secure",
         "STATEHOUSE_SECURE",
-        "The folder that `statehousectl secure` made for this node: only known nodes and users "
+        "The folder that `statehousectl cert` made for this node: only known nodes and users "
         "may connect, by TLS 1.3. Empty: a node alone that other machines can reach makes one.",
     )
     clients: str = _setting(
@@ -110,7 +110,7 @@ class NodeConfig:
         "--names",
         "STATEHOUSE_NAMES",
         "How certificates of a company's own authority name nodes and users, such as "
-        "`dns:{node}.db.corp,spiffe://corp/people/{user}`. Empty: as `statehousectl secure` does.",
+        "`dns:{node}.db.corp,spiffe://corp/people/{user}`. Empty: as `statehousectl cert` does.",
     )
     stale_without_leader_s: float = _setting(
         300.0,
@@ -383,7 +383,7 @@ def _check_reach(effective: Effective) -> None:
             source = effective.sources[name if getattr(config, name) else "peers"]
             raise ConfigError(
                 f"{name} ({source}): {address} reaches beyond this machine, where everybody could "
-                "connect; give --secure what `statehousectl secure` makes, or use 127.0.0.1"
+                "connect; give --secure what `statehousectl cert` makes, or use 127.0.0.1"
             )
     listens = addresses.parse(config.listen, port_zero=True)
     if listens.is_wildcard() and not config.advertise and not config.alone:

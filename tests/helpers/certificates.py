@@ -10,7 +10,7 @@ from pathlib import Path
 from statehouse._x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
 
-from statehouse import _x509 as certificates
+from statehouse import _x509
 
 LOCAL = ("localhost", "127.0.0.1")
 
@@ -20,7 +20,7 @@ class Authority:
 
     def __init__(self, directory: Path, pair: KeyPair | None = None) -> None:
         self.folder = directory
-        self.pair = pair or certificates.make_authority(datetime.now(UTC))
+        self.pair = pair or _x509.create_ca(datetime.now(UTC))
 
     def make(
         self,
@@ -36,7 +36,7 @@ class Authority:
         `key` is an externally generated private key, such as an RSA key.
         """
         made_at = datetime.now(UTC) - timedelta(days=age_days)
-        return certificates.make_certificate(self.pair, owner, hosts, made_at, days, key)
+        return _x509.issue_certificate(self.pair, owner, hosts, made_at, days, key)
 
     def store(self, directory: str, pair: KeyPair) -> Path:
         """Write a node's certificate directory and return its path."""

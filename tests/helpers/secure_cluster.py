@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 import grpc
-from statehouse._ca import Authority
+from statehouse._ca import CertificateAuthority
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
 from statehouse_proto.services import methods
@@ -31,7 +31,7 @@ class SecureCluster:
         self.nodes = [self._layout.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
         now = datetime.now(UTC)
-        self.ca = Authority.create(directory / "secure", hosts, 1, now, 90)
+        self.ca = CertificateAuthority.create(directory / "secure", hosts, 1, now, 90)
 
     def __enter__(self):
         for node in self.nodes:
@@ -53,7 +53,7 @@ class SecureCluster:
     def join(self):
         """Start a new node, add it to the cluster and return it."""
         node = self._layout.node(len(self.nodes) + 1)
-        self.ca.make_node(node.name, ["127.0.0.1"])
+        self.ca.issue_node(node.name, ["127.0.0.1"])
         self.start(node, "--join")
         with self.client() as admin:
             eventually(lambda: "now=joining" in node.log.read_text())

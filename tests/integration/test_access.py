@@ -352,15 +352,15 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
         assert run(arguments) == code
         return capsys.readouterr()
 
-    assert "no user 'carl'" in statehousectl("access", "token", "new", "carl", code=1).err
-    statehousectl("access", "role", "spy", "--may", "read", "--on", "default/bob")
-    statehousectl("access", "user", "carl", "--role", "spy")
-    assert "is that of carl" in statehousectl("access", "role", "spy", "--remove", code=1).err
-    statehousectl("access", "user", "carl", "--role", "reader")
-    statehousectl("access", "role", "spy", "--remove")
-    statehousectl("access", "token", "new", "carl", "--expires", "1h")
+    assert "no user 'carl'" in statehousectl("token", "create", "carl", code=1).err
+    statehousectl("role", "set", "spy", "--allow", "read", "--scope", "default/bob")
+    statehousectl("user", "set", "carl", "--role", "spy")
+    assert "is that of carl" in statehousectl("role", "delete", "spy", code=1).err
+    statehousectl("user", "set", "carl", "--role", "reader")
+    statehousectl("role", "delete", "spy")
+    statehousectl("token", "create", "carl", "--expires", "1h")
     assert (tmp_path / "carl.toml").stat().st_mode & 0o777 == 0o600
-    assert "already" in statehousectl("access", "token", "new", "carl", code=1).err
+    assert "already" in statehousectl("token", "create", "carl", code=1).err
     listing = json.loads(statehousectl("access", "show", "-o", "json").out)
     (token,) = next(user["tokens"] for user in listing["users"] if user["name"] == "carl")
     monkeypatch.delenv("STATEHOUSE_URL")

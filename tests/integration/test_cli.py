@@ -86,7 +86,7 @@ def test_agents_and_namespaces_are_listed(ctl, agent_id):
 def test_status_shows_three_nodes_and_one_leader(ctl):
     def roles() -> list[str]:
         document = json.loads(ctl("cluster", "status", "-o", "json").stdout)
-        assert document["sound"] is True
+        assert document["healthy"] is True
         return sorted(node["role"] for node in document["nodes"])
 
     # Retry, because a busy node may time out or an election may be in progress.
@@ -157,7 +157,7 @@ def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_i
     ctl.output("put", agent_id, "k", '"kept"')
     joined = ctl("cluster", "add", cluster.join(4))
     assert joined.returncode == 0, joined.stderr
-    assert joined.stdout == "n4 is a member and votes\n"
+    assert joined.stdout == "n4 is now a voting member\n"
 
     def links() -> list[bool]:
         members = json.loads(ctl.output("cluster", "members", "-o", "json"))
@@ -167,7 +167,7 @@ def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_i
     eventually(lambda: links() == [True] * 4, what="all members connected")
 
     def transferred() -> str:
-        result = ctl("cluster", "transfer", "n4", "-o", "json")
+        result = ctl("cluster", "transfer-leader", "n4", "-o", "json")
         assert result.returncode == 0, result.stderr
         return json.loads(result.stdout)["leader_name"]
 

@@ -58,7 +58,7 @@ def test_history_blame_and_explain_trace_a_value_to_its_sources(ctl, agent_id, c
         for line in ctl.output("history", agent_id, "plan", "-o", "json").splitlines()
     ]
     assert [version["commit_ts"] for version in versions] == commit_timestamps[:2]
-    newest = ctl.output("history", agent_id, "plan", "--newest-first", "--limit", "1")
+    newest = ctl.output("history", agent_id, "plan", "--reverse", "--limit", "1")
     assert "ben: south is dry" in newest
     blamed = {key["key"]: key for key in _json(ctl, "blame", agent_id)}
     fields = blamed["plan"]["fields"]
@@ -107,9 +107,9 @@ def test_fork_diverges_and_is_merged_back(ctl, agent_id, commit_timestamps):
     assert (failed.returncode, failed.stdout.splitlines()[0]) == (1, "! plan")
     assert _json(ctl, "get", agent_id, "plan")["value"] == {"find": "rest"}
     assert "would write 2 keys" in ctl.output(
-        "merge", fork, agent_id, "--dry-run", "--choose", "source"
+        "merge", fork, agent_id, "--dry-run", "--strategy", "source"
     )
-    merged = _json(ctl, "merge", fork, agent_id, "--choose", "plan=source")
+    merged = _json(ctl, "merge", fork, agent_id, "--strategy", "plan=source")
     assert sorted(key["key"] for key in merged["written"]) == ["list/a", "plan"]
     assert _json(ctl, "get", agent_id, "plan")["value"] == {"find": "shade"}
     assert "nothing new" in ctl.output("merge", fork, agent_id)
@@ -157,7 +157,7 @@ def test_replay_step_reads_commands_from_stdin(ctl, agent_id, commit_timestamps)
     assert result.stderr.splitlines() == [
         "this is the last event",
         "this is the first event",
-        "there is no event from 1000000000 on",
+        "no event at or after 1000000000",
     ]
     run_output = ctl.output("replay", agent_id, "--step", "--run", "run-1", stdin="n\nn\n")
     assert run_output.count("run_id") == 2

@@ -183,10 +183,10 @@ def test_cli_supports_dry_runs_and_lists_removed_agents(
     client.put("person", "phone", "555-0199")
     client.fork("person", "copy")
     client.put("copy", "note", "555-0199")
-    planned = output("erase", "person", "--everything", "--dry-run")
+    planned = output("erase", "person", "--all", "--dry-run")
     assert "would erase 1 version(s) of 1 key(s) of agent person\n  phone\n" in planned
     assert "would remain: copy (fork) holds note" in planned
-    options = "--everything", "--forks", "--remove", "--reason", "request 4711", "--wait", "0"
+    options = "--all", "--forks", "--remove", "--reason", "request 4711", "--wait", "0"
     erased = json.loads(output("-o", "json", "erase", "person", *options))
     assert (erased["forks"][0]["agent"], erased["remaining"]) == ("copy", [])
     assert output("agents", "--removed").split() == ["copy", "person"]

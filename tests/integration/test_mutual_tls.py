@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import grpc
 import pytest
-from statehouse._ca import Authority
+from statehouse._ca import CertificateAuthority
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE
 
 from statehouse import (
@@ -15,8 +15,8 @@ from statehouse import (
     NotAuthenticatedError,
     PermissionDeniedError,
     TransactionError,
+    _x509,
 )
-from statehouse import _x509 as certificates
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -27,7 +27,7 @@ KEY = {"namespace": "default", "agent_id": "scout", "key": "k"}
 def secure(tmp_path_factory):
     with SecureCluster(tmp_path_factory.mktemp("names"), clients="certificates") as cluster:
         for name in ("ada", "bob", "eve"):
-            cluster.ca.make_user(name)
+            cluster.ca.issue_user(name)
         yield cluster
 
 
@@ -35,7 +35,7 @@ def test_permissions_are_enforced_once_the_first_user_exists(secure):
     with secure.client() as admin, secure.client("ada") as ada, secure.client("bob") as bob:
         ada.put("scout", "k", {"n": 1})
         # Otherwise ada would lock herself out.
-        with pytest.raises(InvalidRequestError, match="access user ada --role admin"):
+        with pytest.raises(InvalidRequestError, match="user set ada --role admin"):
             ada.auth.set_user("bob", ["admin"])
         admin.auth.set_user("admin", ["admin"])
         with pytest.raises(PermissionDeniedError, match="ada is no user of the cluster"):
@@ -68,7 +68,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         admin.auth.set_user("eve", ["writer"])
         eve.put("scout", "stolen", 1)
         admin.auth.revoke_certificate(
-            certificates.serial_of(secure.credentials("eve")["certificate"].encode())
+            _x509.serial(secure.credentials("eve")["certificate"].encode())
         )
         with pytest.raises(NotAuthenticatedError, match="banned"):
             eve.get("scout", "stolen")
@@ -81,14 +81,14 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         leader = next(node for node in secure.nodes if node.name == name)
         compromised = next(node for node in secure.nodes if node.name != name)
         file = secure.folder / "secure" / compromised.name / "node.crt"
-        admin.auth.revoke_certificate(certificates.serial_of(file.read_bytes()))
+        admin.auth.revoke_certificate(_x509.serial(file.read_bytes()))
         eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
         assert len(admin.auth.describe().revoked_serials) == 2
-        admin.auth.unrevoke_certificate(certificates.serial_of(file.read_bytes()))
+        admin.auth.unrevoke_certificate(_x509.serial(file.read_bytes()))
         eventually(lambda: not disconnected())
         # The serial number of an old certificate may be unknown.
-        valid_from = certificates.owner_and_begin_of(file.read_bytes())[1]
+        valid_from = _x509.leaf_owner_and_not_before(file.read_bytes())[1]
         owner = f"node/{compromised.name}"
         admin.auth.revoke_certificates_before(owner, valid_from + timedelta(seconds=1))
         eventually(lambda: disconnected() == {compromised.name})
@@ -97,13 +97,13 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
 
 
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
-    monkeypatch.setattr(certificates, "OWNER", "spiffe://corp/")
+    monkeypatch.setattr(_x509, "OWNER", "spiffe://corp/")
     names = "--names", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
-        cluster.ca.make_user("ada")
+        cluster.ca.issue_user("ada")
         # Signed by the same CA, but the name matches neither pattern.
-        monkeypatch.setattr(certificates, "OWNER", "statehouse://")
-        cluster.ca.make_user("eve")
+        monkeypatch.setattr(_x509, "OWNER", "statehouse://")
+        cluster.ca.issue_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
             admin.auth.set_user("admin", ["admin"])
             admin.auth.set_user("ada", ["reader"])
@@ -124,14 +124,14 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
     with secure.client() as admin:
         admin.auth.set_user("admin", ["admin"])
         admin.auth.set_user("carl", ["writer"])
-        secure.ca.make_user("carl")
+        secure.ca.issue_user("carl")
         shutil.copy(secure.folder / "secure/carl.toml", secure.folder / "secure/thief.toml")
         with secure.client("thief") as thief:
             thief.put("scout", "stolen", 1)
             later = datetime.now(UTC) + timedelta(seconds=1)
-            Authority(secure.folder / "secure", later, 90).make_user("carl")
+            CertificateAuthority(secure.folder / "secure", later, 90).issue_user("carl")
             certificate = secure.credentials("carl")["certificate"].encode()
-            admin.auth.revoke_certificates_before(*certificates.owner_and_begin_of(certificate))
+            admin.auth.revoke_certificates_before(*_x509.leaf_owner_and_not_before(certificate))
             with pytest.raises(NotAuthenticatedError, match="banned"):
                 thief.get("scout", "stolen")
             with secure.client("carl") as carl:

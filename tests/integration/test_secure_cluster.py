@@ -20,8 +20,7 @@ from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import open_stream
 from statehouse_proto.services import V1_SERVICE, methods
 
-from statehouse import AsyncStatehouse, Statehouse
-from statehouse import _x509 as certificates
+from statehouse import AsyncStatehouse, Statehouse, _x509
 from tests.helpers import members
 from tests.helpers.agents import error_message
 from tests.helpers.certificates import Authority
@@ -42,7 +41,7 @@ def machines(tmp_path_factory):
     hosts.run_section(PAGE, slice(0, 1))
     # The guide exports this variable, but each snippet runs in a new shell.
     hosts.environment["STATEHOUSE_CREDENTIALS"] = "secure/admin.toml"
-    hosts.run("statehousectl secure user ada")
+    hosts.run("statehousectl cert user ada")
     # Start them concurrently, because each waits for the others.
     starts = [f"statehoused {hosts.node(number)} &" for number in (1, 2, 3)]
     hosts.run(
@@ -126,7 +125,7 @@ def test_certificates_and_ca_are_rotated_while_clients_write(machines):
 
 
 def test_new_member_joins_over_tls_and_is_rejected_after_removal(machines):
-    machines.run("statehousectl secure node n4=127.0.0.1")
+    machines.run("statehousectl cert node n4=127.0.0.1")
     machines.run(f"statehoused {machines.node(4, joins=True)}")
     with client(machines) as admin:
         admin.put("member", "goal", "water")
@@ -149,7 +148,7 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     ca = cluster_ca(machines, tmp_path)
     foreign = Authority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
-    monkeypatch.setattr(certificates, "OWNER", "https://corp/")
+    monkeypatch.setattr(_x509, "OWNER", "https://corp/")
     nameless = ca.make("user/ada", hosts=())
     for pair, reason in ((foreign, "or others than these"), (nameless, "names no user")):
         texts = {"ca": ca.pair.certificate, "certificate": pair.certificate, "key": pair.key}

@@ -27,7 +27,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 
-from statehouse._ca import Authority
+from statehouse._ca import CertificateAuthority
 from statehouse.cli.main import run as statehousectl
 from statehouse_server.core import system_records
 
@@ -61,7 +61,7 @@ class Scenario:
 
     def __init__(self, seed, directory):
         secure = directory / "secure"
-        Authority.create(secure, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
+        CertificateAuthority.create(secure, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
         flags = "--secure", secure / "n1", "--clients", "tokens", "--log-level", "debug"
         self.node = ShiftedNode(directory, *flags)
         self.steps = Steps(Random(seed), self.node)

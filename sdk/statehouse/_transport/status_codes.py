@@ -113,7 +113,7 @@ _ADVICE: Final = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not of the authority in the credentials, or "
     "does not count by the clock of this machine",
     "Hostname Verification": "its certificate does not name this host: use a name or address that "
-    "`statehousectl secure` was given",
+    "`statehousectl cert` was given",
     "Socket closed": "it ended the connection: is this its port for clients, not that for peers? "
     "Or does it want credentials, or others than these? Their file says until when they count",
 }

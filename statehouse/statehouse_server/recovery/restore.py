@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from typing import TYPE_CHECKING
 
-from statehouse._backup_format import STALE, BackupRefused, Reader
+from statehouse._backup_format import STALE, BackupError, Reader
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
@@ -54,7 +54,7 @@ def restore(
     at: the last commit to restore, or the time up to which; None: all of them.
     erasures: done again where the restored history does not have them.
     after_epoch: see `take_over`. warn: is called if the backup is labelled as stale.
-    Raises BackupRefused, RecoveryRefused, StoreOpenError or OSError; `target` is removed then.
+    Raises BackupError, RecoveryRefused, StoreOpenError or OSError; `target` is removed then.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
@@ -78,13 +78,13 @@ def restore(
             journal.reset(*store.position())
             return store.head, store.origin.epoch
         except SnapshotRejectedError as error:
-            raise BackupRefused(f"{backup} cannot be used: {error}") from None
+            raise BackupError(f"{backup} cannot be used: {error}") from None
         finally:
             store.close()
             journal.close()
 
     with Reader(backup) as reader:
-        reader.check_known()
+        reader.check_supported()
         reader.find_all()
         if reader.manifest.stale:
             warn(f"{backup} is {STALE}")
@@ -104,5 +104,5 @@ def _unpacked(reader: Reader, folder: Path) -> Path:
         migrate(folder)
     head = read_state(folder)[0].head
     if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
-        raise BackupRefused(f"{reader.path} does not hold what it says; use another backup")
+        raise BackupError(f"{reader.path} does not hold what it says; use another backup")
     return folder

@@ -48,7 +48,7 @@ def secure(tmp_path, monkeypatch):
 
     def secure(file: str) -> Path:
         text = (DEPLOY / file).read_text().replace("\\\n#", "")
-        command = re.search(r"statehousectl (secure init .*)", text)[1]
+        command = re.search(r"statehousectl (cert init .*)", text)[1]
         assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
         return tmp_path / "secure"
 

@@ -7,7 +7,7 @@ import shutil
 from datetime import UTC, datetime
 
 import pytest
-from statehouse._backup_format import BackupRefused
+from statehouse._backup_format import BackupError
 from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import system_records
@@ -124,7 +124,7 @@ def test_what_cannot_be_restored_leaves_nothing_behind(backup, tmp_path):
     whole = tmp_path / "whole"
     whole.write_bytes(backup.read_bytes())
     backup.write_bytes(whole.read_bytes()[:-5000])
-    with pytest.raises(BackupRefused, match="no whole backup"):
+    with pytest.raises(BackupError, match="not a complete backup"):
         restore(backup, tmp_path / "other", **PLACE)
     assert not (tmp_path / "other").exists()
     (new / "mine").unlink()
@@ -302,7 +302,7 @@ def test_a_backup_of_a_later_release_is_refused(tmp_path, facts):
     store = make_store(tmp_path, write("k"))
     later = back_up(store, tmp_path / "n1", tmp_path / "later", **facts)
     (held,) = facts.values()
-    with pytest.raises(BackupRefused, match=f"{held}, and this program knows {held - 1} at most"):
+    with pytest.raises(BackupError, match=f"{held}, but this release supports at most {held - 1}"):
         restore(later, tmp_path / "new", **PLACE)
     assert not (tmp_path / "new").exists()
     store.close()

@@ -9,7 +9,7 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from statehouse._backup_format import BackupRefused, Manifest, Reader, Writer, resume
+from statehouse._backup_format import BackupError, Manifest, Reader, Writer, resume
 
 from statehouse import _backup_format as backup_file
 
@@ -47,7 +47,7 @@ def verify(path):
 
 
 def error_message(path):
-    with pytest.raises(BackupRefused) as raised:
+    with pytest.raises(BackupError) as raised:
         verify(path)
     return str(raised.value)
 
@@ -95,18 +95,18 @@ def test_truncation_and_bit_flips_are_detected(tmp_path):
             path.write_bytes(
                 complete[:offset] + bytes([complete[offset] ^ 1]) + complete[offset + 1 :]
             )
-            assert "damaged" in error_message(path) or "whole" in error_message(path), offset
+            assert "corrupt" in error_message(path) or "complete" in error_message(path), offset
 
 
 def test_other_files_and_modified_format_number_are_rejected(tmp_path):
     path = tmp_path / "a"
     path.write_bytes(b"something else" * 100)
-    assert "is no whole backup" in error_message(path)
+    assert "is not a complete backup" in error_message(path)
     with path.open("wb") as file:
         writer = Writer(file)
         writer.finish(Manifest(**MANIFEST_FIELDS, files=()))
     path.write_bytes(path.read_bytes().replace(b'"format": 1', b'"format": 2'))
-    assert "damaged" in error_message(path)
+    assert "corrupt" in error_message(path)
 
 
 def test_incremental_backup_requires_its_base(tmp_path):
@@ -121,7 +121,7 @@ def test_incremental_backup_requires_its_base(tmp_path):
     (tmp_path / "monday").rename(tmp_path / "elsewhere")
     assert "monday is missing: put it there" in error_message(later)
     write(tmp_path / "monday", b"other rows")
-    assert "another backup than it was" in error_message(later)
+    assert "not the expected base backup" in error_message(later)
 
 
 def test_abandoned_entry_in_a_pipe_can_be_rewritten(tmp_path):

@@ -178,7 +178,7 @@ class Guard:
             raise RequestError(
                 Reason.NOT_READY,
                 "this cluster has no users yet; the first comes with the file first-admin in the "
-                "folder of a node's certificate: see `statehousectl secure admin`",
+                "folder of a node's certificate: see `statehousectl cert admin`",
             )
         caller.rights()
         return caller

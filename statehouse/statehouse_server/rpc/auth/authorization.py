@@ -146,7 +146,7 @@ class KnownCaller(Caller):
                 raise RequestError(
                     Reason.NOT_AUTHENTICATED,
                     "this token does not count, or no longer; ask an admin for another one: "
-                    "statehousectl access token new",
+                    "statehousectl token create",
                 )
             self.user = rights.user
             if self._header and not self._ends_at_us:
@@ -165,7 +165,7 @@ class KnownCaller(Caller):
             raise RequestError(
                 Reason.NOT_PERMITTED,
                 f"{self.user or 'this client'} is no user of the cluster; an admin can change "
-                f"that: statehousectl access user {self.user or 'NAME'} --role ROLE",
+                f"that: statehousectl user set {self.user or 'NAME'} --role ROLE",
                 denied=Denied(self.user, "", "*"),
             )
         return known
@@ -218,7 +218,7 @@ class KnownCaller(Caller):
         )
         return RequestError(
             Reason.NOT_PERMITTED,
-            f"{self.user} may not {need}; an admin can change that: statehousectl access role",
+            f"{self.user} may not {need}; an admin can change that: statehousectl role set",
             denied=Denied(self.user, need.verb, need.scope),
         )
 
@@ -345,7 +345,7 @@ class KnownCaller(Caller):
                 raise RequestError(
                     Reason.INVALID_ARGUMENT,
                     f"the first admin is whoever makes the first rule, and that is you: "
-                    f"statehousectl access user {self.user} --role {access.ADMIN}",
+                    f"statehousectl user set {self.user} --role {access.ADMIN}",
                 )
 
 

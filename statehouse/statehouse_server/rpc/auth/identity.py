@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from statehouse import _x509 as certificates
+from statehouse import _x509
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.permissions import NODE
 
@@ -57,10 +57,10 @@ class Owners:
     def _facts_of(self, certificate: bytes) -> tuple[str, str, int]:
         if not certificate:
             return "", "", 0
-        owner, begin = certificates.owner_and_begin_of(certificate)
+        owner, begin = _x509.leaf_owner_and_not_before(certificate)
         if self._owner_of is not None:
-            owner = self._owner_of(certificates.names_of(certificate))
-        return owner, certificates.serial_of(certificate), int(begin.timestamp())
+            owner = self._owner_of(_x509.subject_names(certificate))
+        return owner, _x509.serial(certificate), int(begin.timestamp())
 
 
 def user_of(owner: str, spoken_for: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 from statehouse_server.node.monitoring import http
 from statehouse_server.node.monitoring.http import HttpServer, Page
 
-from statehouse import _x509 as certificates
+from statehouse import _x509
 from tests.helpers.certificates import Authority
 
 
@@ -147,7 +147,7 @@ def test_other_machines_are_answered_encrypted_and_only_known_clients_see_all(
     ada = authority.make("user/ada")
 
     def admits(header, certificate):
-        owner = certificates.owner_and_begin_of(certificate)[0] if certificate else ""
+        owner = _x509.leaf_owner_and_not_before(certificate)[0] if certificate else ""
         return "Bearer t" in header or owner == "user/ada"
 
     def request(path, *headers):
