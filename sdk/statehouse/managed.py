@@ -1,6 +1,6 @@
 """Key layouts that belong to an integration, and that generic operations must not rewrite.
 
-`merge`, `restore`, `revert` and `load` treat every key as independent. An integration that spreads
+`merge`, `rollback`, `revert` and `load` treat every key as independent. An integration that spreads
 one value over several keys, or that relates keys by the commit that wrote them, would then read a
 state that never existed. These operations call `check_unmanaged` before they write.
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-Operation = Literal["merge", "restore", "partial restore", "revert", "load", "edit"]
-"""A partial restore has a prefix. A load fills an empty agent. An edit changes a single key."""
+Operation = Literal["merge", "rollback", "partial rollback", "revert", "load", "edit"]
+"""A partial rollback has a prefix. A load fills an empty agent. An edit changes a single key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class ManagedKeys:
 PENDING_WRITES: Final = "langgraph/write/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
 
-_WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"restore", "load"})
+_WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"rollback", "load"})
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 
 MANAGED_KEYS: Final = (
@@ -69,35 +69,35 @@ MANAGED_KEYS: Final = (
         agents=r"openai-agents/.*",
         keys=r"(item|part)/.*",
         allowed=_WHOLE_AGENT,
-        alternative="fork or restore the whole agent, or use the session's pop_item and add_items",
+        alternative="fork or roll back the whole agent, or use the session's pop_item/add_items",
     ),
     ManagedKeys(
         owner="a session of Google ADK",
         agents=r"google-adk/[^/]*/[^/]*/[^/]*",
         keys=r"session|(digest|event|part|state|stored)/.*",
         allowed=_WHOLE_AGENT,
-        alternative="fork or restore the whole agent, or append an event with a state_delta",
+        alternative="fork or roll back the whole agent, or append an event with a state_delta",
     ),
     ManagedKeys(
         owner="a session of the Claude Agent SDK",
         agents=r"claude/[^/]*/[^/]*",
         keys=r"summary|(entry|part|subpath|uuid)/.*",
         allowed=_WHOLE_AGENT,
-        alternative="fork or restore the whole agent, or use the SDK's fork_session",
+        alternative="fork or roll back the whole agent, or use the SDK's fork_session",
     ),
     # Its agent may have any name. A save that adds messages writes to a line.
     ManagedKeys(
         owner="a conversation of Pydantic AI",
         keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
         allowed=_WHOLE_AGENT,
-        alternative="fork or restore the whole agent, or use the store's branch and fork",
+        alternative="fork or roll back the whole agent, or use the store's branch and fork",
     ),
     # The names of all entries are derived from it.
     ManagedKeys(
         owner="a LangChain cache or store",
         keys=r"\.statehouse/secret",
         allowed=_WHOLE_AGENT,
-        alternative="fork or restore the whole agent, or copy values with mget and mset",
+        alternative="fork or roll back the whole agent, or copy values with mget and mset",
     ),
     # It erases what is older than its own commit, so a copy would erase newer values.
     ManagedKeys(
@@ -112,7 +112,7 @@ MANAGED_KEYS: Final = (
         owner="a recorded run",
         keys=r"runs/[^/]+/(recorder|(calls|requests|responses)/\d{6,}|parts/\d{6,}/.*)",
         alternative=(
-            "select your own keys with prefix=, restore the whole agent, or continue from a call"
+            "select your own keys with prefix=, roll back the whole agent, or continue from a call"
             " with the recorder's fork()"
         ),
         allowed=_WHOLE_AGENT,

@@ -246,7 +246,7 @@ async def test_operations_that_would_mix_conversations_are_rejected(client, kind
     await client.fork(original.agent_id, fork.agent_id)
     await fork.add("c")
     (last,) = await written(original, "d")
-    with pytest.raises(ManagedKeyError, match="fork or restore"):
+    with pytest.raises(ManagedKeyError, match="fork or roll back"):
         await client.merge(fork.agent_id, original.agent_id, strategy="source")
     with pytest.raises(ManagedKeyError):
         await client.revert(original.agent_id, second)

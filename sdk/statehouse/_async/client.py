@@ -694,7 +694,7 @@ class AsyncStatehouse:
             ```
         """
         async with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.write(agent_id, key, value, ttl=ttl)
+            tx.put(agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
     async def delete(
@@ -1104,7 +1104,7 @@ class AsyncStatehouse:
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
-        check_unmanaged("partial restore" if prefix else "restore", agent_id, keys)
+        check_unmanaged("partial rollback" if prefix else "rollback", agent_id, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
         metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
@@ -1146,7 +1146,7 @@ class AsyncStatehouse:
             ttls = await self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
-                tx.write(agent_id, key, record.value, ttl=ttls.get(key))
+                tx.put(agent_id, key, record.value, ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
 
@@ -2187,7 +2187,7 @@ class AsyncStatehouse:
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         store = self._effects(agent_id, namespace)
-        return await store.settle(effect, result, error)
+        return await store.resolve(effect, result, error)
 
     # -- Retention and erasure --------------------------------------------------------------------
 
@@ -2668,7 +2668,7 @@ class AsyncClaim(AsyncLease):
             StaleOwnerError: The claim is not held. Nothing was written.
         """
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return await store.settle(effect, result, error)
+        return await store.resolve(effect, result, error)
 
     async def put(
         self,
@@ -2698,7 +2698,7 @@ class AsyncClaim(AsyncLease):
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         async with self.begin_transaction(**metadata) as tx:
-            tx.write(self.agent_id, key, value, ttl=ttl)
+            tx.put(self.agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
     async def delete(self, key: str, **metadata: Unpack[MetadataFields]) -> int:

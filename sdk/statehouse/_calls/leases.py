@@ -55,7 +55,7 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
                 session.repeat(0.0, _give_back_unused, copy(lease), tx)
             raise
         else:
-            lease.begin(commit_ts, sent_s)
+            lease._set_held(commit_ts, sent_s)
             # When the answer took longer than the ttl, the lease may be over already.
             if time.monotonic() < sent_s + lease.ttl or await renew(session, lease) is not None:
                 return
@@ -102,7 +102,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
         await committed(session, tx, f"renewing {lease}", "renew it again")
     except _LOST as error:
         if lease.commit_ts == token:
-            lease.end(error)
+            lease._set_ended(error)
         return None
     except errors.StatehouseError:
         return min(lease.ttl / 10, 1.0)
@@ -140,17 +140,17 @@ async def give_back(session: Session, lease: HeldLease) -> None:
         tx._mark(lease.agent_id, LeaseChange(lease.name, "", 0))
         await committed(session, tx, f"giving back {lease}", "it ends by itself")
     except _LOST as error:
-        lease.end(error)
+        lease._set_ended(error)
         raise
     except (errors.UnavailableError, errors.OutcomeUnknownError):
         pass
-    lease.end()
+    lease._set_ended()
 
 
 async def _give_back_unused(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
     """Ends a lease whose holder left while it was taken; else it would last for its ttl."""
     with suppress(errors.StatehouseError):
-        lease.begin(await tx._commit(session), time.monotonic())
+        lease._set_held(await tx._commit(session), time.monotonic())
         await give_back(session, lease)
 
 

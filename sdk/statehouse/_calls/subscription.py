@@ -32,18 +32,18 @@ class SubscriptionReader:
         """The version of the cursor's record."""
         self.closed = False
 
-    def acknowledgement_of(self, event: ReplayEvent | int) -> int | None:
+    def _position_for(self, event: ReplayEvent | int) -> int | None:
         """The position that acknowledges an event; None if it is already acknowledged."""
         self._check_open()
         position = event.commit_ts if isinstance(event, ReplayEvent) else event
         requests.checked_number(position, "the commit_ts to acknowledge")
         return position if position > self.position else None
 
-    def mark_at(self, position: int) -> CursorChange:
+    def _change_to(self, position: int) -> CursorChange:
         """The mark that moves the cursor to this position."""
         return CursorChange(self.name, position, self.agent_id, self.prefix)
 
-    def acknowledged(self, position: int, version: int) -> None:
+    def _set_position(self, position: int, version: int) -> None:
         """Records that a commit of this reader moved the cursor."""
         if version > self.version:
             self.position, self.version = position, version
@@ -84,7 +84,7 @@ class SubscriptionReader:
                 if not error.is_final:
                     raise
                 # The next one tells: it is refused if the cursor did move.
-        position = self.acknowledgement_of(event)
+        position = self._position_for(event)
         if position is not None:
             await self._move(session, position, self.version)
         return self.position
@@ -92,7 +92,7 @@ class SubscriptionReader:
     async def _move(self, session: Session, position: int, version: int) -> None:
         tx = BaseTransaction(self.namespace, None, None)
         self.version = version
-        tx._acknowledge(self, self.mark_at(position))
+        tx._acknowledge(self, self._change_to(position))
         await self._send(session, tx)
 
     async def _send(self, session: Session, tx: BaseTransaction) -> None:

@@ -66,13 +66,13 @@ class Subscriber(Protocol):
     namespace: str
     version: int
 
-    def acknowledgement_of(self, event: ReplayEvent | int) -> int | None:
+    def _position_for(self, event: ReplayEvent | int) -> int | None:
         """Return the cursor position that acknowledges the event, or None if it already is."""
 
-    def mark_at(self, position: int) -> CursorChange:
+    def _change_to(self, position: int) -> CursorChange:
         """Return the change that moves the cursor to this position."""
 
-    def acknowledged(self, position: int, version: int) -> None:
+    def _set_position(self, position: int, version: int) -> None:
         """Record that a commit moved the cursor."""
 
 
@@ -366,8 +366,8 @@ class BaseTransaction:
                 f"at must be a commit_ts of at least 1 in a transaction, got {at!r:.60}; resolve"
                 " a time or a label first with as_of(...).commit_ts"
             )
-        mark = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
-        self._mark(agent_id, mark, namespace=namespace)
+        change = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
+        self._mark(agent_id, change, namespace=namespace)
 
     def remove_agent(self, agent_id: str) -> None:
         """Buffer the removal of an agent, conditional on this transaction's reads.
@@ -390,7 +390,7 @@ class BaseTransaction:
         """Acknowledge all events of a subscription up to one, atomically with this commit.
 
         This gives exactly-once processing for writes to the cluster. `commit` raises a
-        CursorMovedError if another subscriber has moved the cursor.
+        CursorMovedError if another subscriber moved the cursor.
 
         Args:
             subscription: The subscription that delivered the event.
@@ -401,10 +401,10 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
-        position = subscription.acknowledgement_of(event)
-        own = [mark.position for _, other, mark in self._acknowledged if other is subscription]
+        position = subscription._position_for(event)
+        own = [change.position for _, other, change in self._acknowledged if other is subscription]
         if position is not None and position > max(own, default=-1):
-            self._acknowledge(subscription, subscription.mark_at(position))
+            self._acknowledge(subscription, subscription._change_to(position))
 
     def abort(self) -> None:
         """Discard the transaction. Calling this again has no effect.
@@ -470,8 +470,8 @@ class BaseTransaction:
         self.committed_at_us = response.committed_at_us
         self.versions = response.versions[:]
         self._end(_COMMITTED)
-        for index, subscription, mark in self._acknowledged:
-            subscription.acknowledged(mark.position, self.versions[index])
+        for index, subscription, change in self._acknowledged:
+            subscription._set_position(change.position, self.versions[index])
         return response.commit_ts
 
     def _check_cursors(self, error: errors.TransactionError) -> None:
@@ -479,10 +479,10 @@ class BaseTransaction:
         if not isinstance(error, errors.ConflictError):
             return
         moved = {conflict.key for conflict in error.conflicts if not conflict.agent_id}
-        for _, _, mark in self._acknowledged:
-            if f"cursor {mark.name}" in moved:
+        for _, _, change in self._acknowledged:
+            if f"cursor {change.name}" in moved:
                 raise errors.CursorMovedError(
-                    f"nothing was committed: another subscriber has moved the cursor {mark.name!r};"
+                    f"nothing was committed: another subscriber moved the cursor {change.name!r};"
                     " subscribe again to continue from its position",
                     error.conflicts,
                 ) from None
@@ -543,7 +543,7 @@ class BaseTransaction:
     def _mark(
         self,
         agent_id: str,
-        mark: SystemChange,
+        change: SystemChange,
         *,
         if_version: int | None = None,
         namespace: str | None = None,
@@ -551,15 +551,15 @@ class BaseTransaction:
         """Buffer a system record. Cursors and rules have no agent; auth records no namespace."""
         self._check_operation_limit()
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
-        encoded = requests.mark(mark, if_version)
+        encoded = requests.mark(change, if_version)
         message = self._request(state.Operation, namespace, mark=encoded, **fields)
-        if mark.kind in ("user", "role", "ban"):
+        if change.kind in ("user", "role", "ban"):
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
 
-    def _acknowledge(self, subscription: Subscriber, mark: CursorChange) -> None:
-        self._mark("", mark, if_version=subscription.version, namespace=subscription.namespace)
-        self._acknowledged += ((len(self._operations) - 1, subscription, mark),)
+    def _acknowledge(self, subscription: Subscriber, change: CursorChange) -> None:
+        self._mark("", change, if_version=subscription.version, namespace=subscription.namespace)
+        self._acknowledged += ((len(self._operations) - 1, subscription, change),)
 
     def _check_operation_limit(self) -> None:
         if len(self._operations) >= limits.TRANSACTION_OPERATIONS_MAX:
@@ -848,25 +848,25 @@ def _is_retryable(error: errors.StatehouseError) -> bool:
     return isinstance(error, errors.OutcomeUnknownError)
 
 
-def _too_many(what: str, maximum: int) -> errors.TooLargeError:
+def _too_many(items: str, maximum: int) -> errors.TooLargeError:
     """Return the error for a transaction that exceeds a count limit."""
     return errors.TooLargeError(
-        f"one transaction holds at most {maximum} {what} (transaction_{what}_max); split it up",
-        f"transaction_{what}_max",
+        f"one transaction holds at most {maximum} {items} (transaction_{items}_max); split it up",
+        f"transaction_{items}_max",
         maximum,
         maximum + 1,
     )
 
 
-async def committed(session: Session, tx: BaseTransaction, what: str, advice: str) -> int:
+async def committed(session: Session, tx: BaseTransaction, subject: str, advice: str) -> int:
     """Commit, and raise the cause itself instead of a TransactionAbortedError.
 
-    `what` and `advice` complete the message of an OutcomeUnknownError.
+    `subject` and `advice` complete the message of an OutcomeUnknownError.
     """
     try:
         return await tx._commit(session)
     except errors.TransactionAbortedError as error:
         raise (error.cause or error) from None
     except errors.OutcomeUnknownError as error:
-        text = f"{what} may or may not have been committed; {advice} ({error.cause})"
+        text = f"{subject} may or may not have been committed; {advice} ({error.cause})"
         raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None

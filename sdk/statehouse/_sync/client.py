@@ -107,7 +107,7 @@ _EFFECT_TTL_S_MAX: Final = 10.0
 
 
 class Statehouse:
-    """The asyncio client for a Statehouse cluster.
+    """The blocking client for a Statehouse cluster.
 
     Create one and share it among threads. It connects on the first call, finds
     the leader, and retries during a failover without ever applying a write twice.
@@ -691,7 +691,7 @@ class Statehouse:
             ```
         """
         with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            tx.write(agent_id, key, value, ttl=ttl)
+            tx.put(agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
     def delete(
@@ -1101,7 +1101,7 @@ class Statehouse:
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
-        check_unmanaged("partial restore" if prefix else "restore", agent_id, keys)
+        check_unmanaged("partial rollback" if prefix else "rollback", agent_id, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
         metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
@@ -1141,7 +1141,7 @@ class Statehouse:
             ttls = self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
-                tx.write(agent_id, key, record.value, ttl=ttls.get(key))
+                tx.put(agent_id, key, record.value, ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
 
@@ -2176,7 +2176,7 @@ class Statehouse:
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         store = self._effects(agent_id, namespace)
-        return store.settle(effect, result, error)
+        return store.resolve(effect, result, error)
 
     # -- Retention and erasure --------------------------------------------------------------------
 
@@ -2651,7 +2651,7 @@ class Claim(Lease):
             StaleOwnerError: The claim is not held. Nothing was written.
         """
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return store.settle(effect, result, error)
+        return store.resolve(effect, result, error)
 
     def put(
         self,
@@ -2681,7 +2681,7 @@ class Claim(Lease):
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         with self.begin_transaction(**metadata) as tx:
-            tx.write(self.agent_id, key, value, ttl=ttl)
+            tx.put(self.agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
     def delete(self, key: str, **metadata: Unpack[MetadataFields]) -> int:

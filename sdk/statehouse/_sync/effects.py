@@ -1,10 +1,10 @@
 # Generated from _async/effects.py by scripts/generate_sync.py; do not edit.
-"""Runs an action on the outside world once, across crashes and concurrent callers.
+"""Runs an external action once, across crashes and concurrent callers.
 
-An attempt takes the effect's lease, records that it begins, runs the action and records the result.
+An attempt acquires the effect's lease, records its intent, runs the action and records the result.
 The record is an ordinary key, so a rollback, a merge, an erasure or the removal of the agent can
-replace it. None of these undoes the action, so the key's history decides, not its current value:
-see docs/decisions/0036.
+replace it. None of these undoes the action, so the outcome is taken from the key's history rather
+than from its current value; see docs/decisions/0036.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ STATE_METADATA: Final = "effect.state"
 
 
 class EffectStore:
-    """The effects of one agent; with a claim, each of its writes requires that claim."""
+    """The effects of one agent. If a claim is given, every write requires it."""
 
     def __init__(
         self,
@@ -72,10 +72,10 @@ class EffectStore:
             )
         effect = effect.in_agent(self._namespace, self._agent_id)
         record = self._read(effect)
-        known = self._resolve(effect, record) if record.exists else None
-        if known is not None and known.has_ended:
-            _check_arguments(known, effect)
-            return _outcome_of(known)
+        recorded = self._reconstruct(effect, record) if record.exists else None
+        if recorded is not None and recorded.has_ended:
+            _check_arguments(recorded, effect)
+            return _outcome_of(recorded)
         lease = Lease(self._session, self._namespace, self._agent_id, effect.place, ttl)
         lease.acquire()
         try:
@@ -85,38 +85,40 @@ class EffectStore:
             with suppress(StatehouseError):
                 lease.release()
 
-    def settle(self, effect: Effect, result: Any, error: str) -> Effect:
+    def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
-        known, read_at = self.find(effect)
-        is_superseded = known is not None and known.commit_ts != effect.commit_ts
-        if known is not None and (known.has_ended or (is_superseded and known.state != LOST)):
-            raise _taken_over(known)
+        recorded, read_at = self.find(effect)
+        is_superseded = recorded is not None and recorded.commit_ts != effect.commit_ts
+        if recorded is not None and (
+            recorded.has_ended or (is_superseded and recorded.state != LOST)
+        ):
+            raise _taken_over(recorded)
         ended = replace(effect, state=FAILED if error else DONE, result=result, error=error)
         return self._write(ended, read_at)
 
     def find(self, effect: Effect) -> tuple[Effect | None, int]:
-        """Return what is known of the effect (None: it never began), and as of which commit_ts."""
+        """Return the effect's record, or None if it never began, and the commit_ts of the read."""
         record = self._read(effect)
-        return self._resolve(effect, record), record.served_at
+        return self._reconstruct(effect, record), record.served_at
 
     def _read(self, effect: Effect) -> StateResult:
         address = commits.place(self._namespace, self._agent_id, effect.place)
         return self._session.run(reads.get_place, address, effect.place, None)
 
-    def _resolve(self, effect: Effect, record: StateResult) -> Effect | None:
+    def _reconstruct(self, effect: Effect, record: StateResult) -> Effect | None:
         if not record.commit_ts:
             return None
-        if record.exists and (known := Effect.of(record)).state == DONE:
+        if record.exists and (recorded := Effect.of(record)).state == DONE:
             # Any other outcome may be a fork's, which a merge wrote over this agent's own.
             own = effect.in_agent(self._namespace, self._agent_id)
-            if known.idempotency_key == own.idempotency_key:
-                return known
+            if recorded.idempotency_key == own.idempotency_key:
+                return recorded
         found, end_ts = None, record.served_at
         while end_ts:
             found = _prevailing(self._search_history(effect, end_ts), found)
             if found is not None and found.state == DONE:
                 break
-            end_ts = self._end_of_hidden_past(end_ts)
+            end_ts = self._previous_generation_end(end_ts)
         return found
 
     def _search_history(self, effect: Effect, end_ts: int) -> Effect | None:
@@ -136,18 +138,18 @@ class EffectStore:
                     return _prevailing(lost, found)
                 if not version.exists:
                     continue
-                known, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
-                if is_attempt and known.state == DONE:
-                    return known
-                found = _prevailing(known, found)
+                recorded, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
+                if is_attempt and recorded.state == DONE:
+                    return recorded
+                found = _prevailing(recorded, found)
                 if is_attempt:
                     break  # That attempt had searched everything before it.
         return found
 
-    def _end_of_hidden_past(self, at: int) -> int:
-        """Return the last commit_ts of the name's past that `history` omits at `at`, or 0.
+    def _previous_generation_end(self, at: int) -> int:
+        """Return the last commit_ts of an earlier generation that `history` omits, or 0.
 
-        A name that was reused for a fork shows its parent's history, and not its own past.
+        If an agent id was reused for a fork, `history` shows the parent's past instead of its own.
         """
         request = requests.build(
             wire.LineageRequest, namespace=self._namespace, agent_id=self._agent_id, at=at
@@ -163,20 +165,20 @@ class EffectStore:
         failures: tuple[type[Exception], ...],
         lease: HeldLease,
     ) -> Any:
-        known, read_at = self.find(effect)
-        if known is not None:
-            _check_arguments(known, effect)
-            if known.has_ended:
-                return _outcome_of(known)
+        recorded, read_at = self.find(effect)
+        if recorded is not None:
+            _check_arguments(recorded, effect)
+            if recorded.has_ended:
+                return _outcome_of(recorded)
             # In a fork, the attempt that is being retried may have been the parent's.
-            key = known.idempotency_key or effect.idempotency_key
-            effect, known = (replace(state, idempotency_key=key) for state in (effect, known))
+            key = recorded.idempotency_key or effect.idempotency_key
+            effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
             context = EffectContext(key, lease.token)
             if callable(unknown) and (found := self._call(unknown, context)) is not None:
                 self._write(replace(effect, state=DONE, result=found), read_at)
                 return found
-            if unknown is None or known.state == LOST:
-                raise _outcome_unknown(known)
+            if unknown is None or recorded.state == LOST:
+                raise _outcome_unknown(recorded)
         begun = self._write(effect, read_at, lease)
         context = EffectContext(effect.idempotency_key, lease.token)
         try:
@@ -195,11 +197,13 @@ class EffectStore:
         try:
             self._write(ended, ended.commit_ts)
         except EffectUnknownError:
-            known, read_at = self.find(ended)
-            if known is not None and known.state == LOST:
-                return  # Writing would bring erased arguments back; a lost effect is not repeated.
-            if known is not None and (known.has_ended or known.commit_ts != ended.commit_ts):
-                raise _taken_over(known) from None
+            recorded, read_at = self.find(ended)
+            if recorded is not None and recorded.state == LOST:
+                return  # Writing would restore erased arguments. A lost effect never reruns.
+            if recorded is not None and (
+                recorded.has_ended or recorded.commit_ts != ended.commit_ts
+            ):
+                raise _taken_over(recorded) from None
             self._write(ended, read_at)
 
     def _write(self, effect: Effect, read_at: int, *required: HeldLease) -> Effect:
@@ -213,7 +217,7 @@ class EffectStore:
         tx = Transaction(self._session, self._namespace, None, metadata)
         for lease in (*self._claims, *required):
             tx.require(lease)
-        tx.write(self._agent_id, effect.place, effect.to_record(), if_unchanged_since=read_at)
+        tx.put(self._agent_id, effect.place, effect.to_record(), if_unchanged_since=read_at)
         try:
             return replace(effect, commit_ts=tx.commit())
         except ConflictError as error:
@@ -231,12 +235,12 @@ def _prevailing(earlier: Effect | None, later: Effect | None) -> Effect | None:
     return max(records, key=lambda record: ranks.index(record.state), default=None)
 
 
-def _check_arguments(known: Effect, effect: Effect) -> None:
+def _check_arguments(recorded: Effect, effect: Effect) -> None:
     # Compare after a JSON round trip, which turns tuples into lists.
     arguments = values.decode(*values.encode(effect.arguments))
-    if known.state != LOST and known.arguments != arguments:
+    if recorded.state != LOST and recorded.arguments != arguments:
         raise InvalidRequestError(
-            f"{effect} was started with the arguments {known.arguments!r:.100}, not with "
+            f"{effect} was started with the arguments {recorded.arguments!r:.100}, not with "
             f"{effect.arguments!r:.100}; use a different key= for different arguments"
         )
 

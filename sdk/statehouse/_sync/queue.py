@@ -129,9 +129,9 @@ class Queue:
             tx.require(lease)
             if attempts > self._attempts:
                 tx.delete(self.agent_id, key)
-                tx.write(self.agent_id, f"failed/{key}", record)
+                tx.put(self.agent_id, f"failed/{key}", record)
             else:
-                tx.write(self.agent_id, key, record | {"attempts": attempts})
+                tx.put(self.agent_id, key, record | {"attempts": attempts})
         if attempts > self._attempts:
             return None
         return Task(self, key, record["task"], attempts, lease)

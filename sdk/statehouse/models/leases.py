@@ -74,11 +74,11 @@ class HeldLease:
         if time.monotonic() > self.renewed_s + self.ttl:
             raise kind(f"{self} could not be renewed for {self.ttl:g} s, and may have ended")
 
-    def begin(self, commit_ts: int, sent_s: float) -> None:
+    def _set_held(self, commit_ts: int, sent_s: float) -> None:
         """Notes that a commit sent at `sent_s` has begun the lease."""
         self.commit_ts, self.renewed_s, self._lost = commit_ts, sent_s, None
 
-    def end(self, error: StatehouseError | None = None) -> None:
+    def _set_ended(self, error: StatehouseError | None = None) -> None:
         """Notes that it was given back or, with an error, lost."""
         self.commit_ts, self._lost = 0, error
 

@@ -1,4 +1,4 @@
-"""What only tasks have: cancelling, event loops, closing under way; the rest both clients share."""
+"""Behavior that is specific to the asyncio client: concurrency, cancellation and event loops."""
 
 from __future__ import annotations
 
@@ -39,29 +39,29 @@ async def until(condition):
         await asyncio.sleep(0.002)
 
 
-def alone(scenario):
-    """The test as a coroutine with a client of `fake`, after which no task may be left."""
+def with_client(scenario):
+    """Run an async test with a client of `fake`, and check that it leaks no task."""
 
     def test(self, fake):
-        async def whole():
+        async def main():
             async with asyncio.timeout(120):
                 async with AsyncStatehouse(fake.url) as client:
                     await scenario(self, client, fake)
                 await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
-        asyncio.run(whole())
+        asyncio.run(main())
 
     test.__name__ = scenario.__name__
     return test
 
 
-class TestTogether:
-    @alone
-    async def test_first_reads_made_at_once_see_one_state(self, client, fake):
-        moments = iter((7, 8))
+class TestConcurrency:
+    @with_client
+    async def test_concurrent_first_reads_share_one_snapshot(self, client, fake):
+        snapshots = iter((7, 8))
 
         async def get_place(session, place, key, at, **_):
-            served_at = next(moments) if at is None else at
+            served_at = next(snapshots) if at is None else at
             await asyncio.sleep(0)
             return StateResult(1, 1, 1, True, key, served_at=served_at)
 
@@ -70,13 +70,13 @@ class TestTogether:
             results = await asyncio.gather(tx.get_state("a", "x"), tx.get_state("a", "y"))
         assert [result.served_at for result in results] == [7, 7]
 
-    @alone
-    async def test_tasks_share_a_stream_and_get_each_their_own_answer(self, client, fake):
+    @with_client
+    async def test_tasks_share_a_stream_and_get_their_own_responses(self, client, fake):
         async def work(number):
-            for turn in range(10):
-                await put(client, f"k{number}", [number, turn])
-                found = await client.get_state("a", f"k{number}")
-                assert (found.value, found.version) == ([number, turn], turn + 1)
+            for step in range(10):
+                await put(client, f"k{number}", [number, step])
+                record = await client.get_state("a", f"k{number}")
+                assert (record.value, record.version) == ([number, step], step + 1)
 
         await put(client)
         await asyncio.gather(*[work(number) for number in range(64)])
@@ -84,16 +84,16 @@ class TestTogether:
         assert max(fake.state.executed.values()) == 1
         assert max(fake.nodes[0].messages) > 16
 
-    @alone
-    async def test_a_conflict_among_others_is_its_own(self, client, fake):
+    @with_client
+    async def test_conflict_fails_only_its_own_commit(self, client, fake):
         await put(client)
         fake.nodes[0].script("Commit", None, Reject(common.REASON_CONFLICT), None)
         puts = [put(client, f"k{number}") for number in range(3)]
         outcomes = await asyncio.gather(*puts, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [int, ConflictError, int]
 
-    @alone
-    async def test_a_call_without_an_answer_does_not_hold_up_the_others(self, client, fake):
+    @with_client
+    async def test_stalled_call_does_not_block_others(self, client, fake):
         await put(client)
         fake.nodes[0].script("Get", Stall())
         with mock.patch.object(RetryState, "_attempt_timeout_s", 30.0):
@@ -104,8 +104,8 @@ class TestTogether:
         stuck.cancel()
         await asyncio.wait([stuck])
 
-    @alone
-    async def test_one_text_serves_both_clients(self, client, fake):
+    @with_client
+    async def test_results_match_the_blocking_client(self, client, fake):
         with Statehouse(fake.url) as blocking:
             with blocking.begin_transaction(actor="me") as tx:
                 tx.write("a", "k", {"n": 1})
@@ -115,23 +115,23 @@ class TestTogether:
                 blocking.replay_pretty("a")
             )
 
-    @alone
-    async def test_a_commit_that_is_asked_for_twice_at_once_is_one(self, client, fake):
+    @with_client
+    async def test_concurrent_commit_calls_commit_once(self, client, fake):
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
         assert await asyncio.gather(tx.commit(), tx.commit()) == [1, 1]
         assert fake.state.commit_ts == 1
 
-    @alone
-    async def test_transact_wants_a_coroutine_function(self, client, fake):
+    @with_client
+    async def test_transact_requires_a_coroutine_function(self, client, fake):
         with pytest.raises(InvalidRequestError, match="async def"):
             await client.transact(lambda tx: tx.write("a", "k", 1))
         assert fake.state.commit_ts == 0
 
 
-class TestCancelling:
-    @alone
-    async def test_a_cancelled_commit_is_in_doubt_until_it_is_asked_again(self, client, fake):
+class TestCancellation:
+    @with_client
+    async def test_cancelled_commit_is_in_doubt_until_retried(self, client, fake):
         await put(client)
         tx = client.begin_transaction()
         tx.write("a", "k", 2)
@@ -148,19 +148,19 @@ class TestCancelling:
         assert await tx.commit() == 2
         assert set(fake.state.executed.values()) == {1}
 
-    @alone
-    async def test_a_timeout_around_a_block_leaves_it_in_doubt(self, client, fake):
+    @with_client
+    async def test_timeout_during_commit_leaves_it_in_doubt(self, client, fake):
         await put(client)
         fake.nodes[0].script("Commit", Stall())
         tx = client.begin_transaction()
 
         async def too_long():
             async with asyncio.timeout(None) as limit, tx:
-                over = asyncio.create_task(end(limit))
+                expiry = asyncio.create_task(expire(limit))
                 tx.write("a", "k", 2)
-            await over
+            await expiry
 
-        async def end(limit):
+        async def expire(limit):
             await until(lambda: fake.nodes[0].count("Commit") == 2)
             limit.reschedule(0)
 
@@ -169,23 +169,23 @@ class TestCancelling:
         assert await tx.commit() == 2
         assert tx.versions == [2]
 
-    @alone
-    async def test_the_op_id_of_a_cancelled_commit_is_used_for_nothing_else(self, client, fake):
+    @with_client
+    async def test_idempotency_key_of_a_cancelled_commit_is_not_reused(self, client, fake):
         await put(client)
         for number in range(5):
             fake.nodes[0].script("Commit", Stall())
             count = fake.nodes[0].count("Commit")
-            given_up = asyncio.create_task(put(client, f"given up {number}"))
+            cancelled = asyncio.create_task(put(client, f"cancelled {number}"))
             await until(lambda count=count: fake.nodes[0].count("Commit") > count)
-            given_up.cancel()
+            cancelled.cancel()
             with pytest.raises(asyncio.CancelledError):
-                await given_up
+                await cancelled
             await put(client, f"k{number}")
         sequences = [sequence for _, sequence in fake.state.receipts]
         assert sequences == [1, 3, 5, 7, 9, 11]
 
-    @alone
-    async def test_a_block_left_by_cancelling_before_the_commit_is_aborted(self, client, fake):
+    @with_client
+    async def test_cancellation_before_commit_aborts(self, client, fake):
         async def work():
             nonlocal tx
             async with client.begin_transaction() as tx:
@@ -202,8 +202,8 @@ class TestCancelling:
             await tx.commit()
         assert fake.state.commit_ts == 0
 
-    @alone
-    async def test_a_cancelled_read_disturbs_nobody(self, client, fake):
+    @with_client
+    async def test_cancelled_read_does_not_affect_later_calls(self, client, fake):
         await put(client)
         fake.nodes[0].script("Get", *[Stall()] * 8)
         reads = [asyncio.create_task(client.get_state("a", "k")) for _ in range(8)]
@@ -215,8 +215,8 @@ class TestCancelling:
         assert (await client.get_state("a", "k")).value == 1
         assert fake.nodes[0].messages[-1] == 1
 
-    @alone
-    async def test_a_cancelled_list_lets_its_stream_go(self, client, fake):
+    @with_client
+    async def test_cancelled_list_releases_its_stream(self, client, fake):
         await put(client)
         fake.nodes[0].script("ListKeys", Stall())
         listing = asyncio.create_task(client.list_keys("a"))
@@ -226,23 +226,23 @@ class TestCancelling:
             await listing
         assert await client.list_keys("a") == ["k"]
 
-    @alone
-    async def test_a_cancelled_wait_for_an_election_ends_at_once(self, client, fake):
+    @with_client
+    async def test_waiting_for_an_election_can_be_cancelled(self, client, fake):
         await put(client)
         fake.elect(None)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(put(client), 0.2)
         fake.elect(fake.nodes[1])
-        # One that was on its way when it was given up may have come before.
+        # The cancelled commit may have been in flight, and may have been applied first.
         assert await put(client) == fake.state.commit_ts
         assert max(fake.state.executed.values()) == 1
 
 
-class TestAChannelThatIsLeft:
-    """As when credentials change twice, and calls are still under way with the first."""
+class TestReplacedChannel:
+    """This happens when credentials are reloaded twice while calls are in flight."""
 
-    @alone
-    async def test_its_calls_go_on_at_another_and_cancel_nobody(self, client, fake):
+    @with_client
+    async def test_calls_in_flight_move_to_a_new_channel(self, client, fake):
         await put(client)
         fake.nodes[0].script("Scan", Stall())
         scanning = asyncio.create_task(client.scan_prefix("a", ""))
@@ -253,18 +253,18 @@ class TestAChannelThatIsLeft:
 
 
 class TestIterators:
-    @alone
-    async def test_a_replay_left_early_lets_its_stream_go(self, client, fake):
+    @with_client
+    async def test_breaking_out_of_a_replay_releases_its_stream(self, client, fake):
         with mock.patch.object(framing, "IDLE_S", 0.05):
             await put(client)
             async for event in client.replay("a", follow=True):
                 assert event.commit_ts == 1
                 break
-            # What only idles ends by itself; a stream that follows does not.
+            # Idle streams close by themselves, but a leaked follow stream would not.
             await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
-    @alone
-    async def test_following_goes_on_while_others_write(self, client, fake):
+    @with_client
+    async def test_follow_survives_a_leader_change(self, client, fake):
         seen = []
 
         async def follow():
@@ -281,8 +281,8 @@ class TestIterators:
         await following
         assert seen == list(range(1, 21))
 
-    @alone
-    async def test_a_cancelled_follower_ends(self, client, fake):
+    @with_client
+    async def test_follow_can_be_cancelled(self, client, fake):
         async def follow():
             async for _ in client.replay("a", follow=True):
                 pass
@@ -296,8 +296,8 @@ class TestIterators:
 
 
 class TestClosing:
-    @alone
-    async def test_calls_under_way_fail_with_words(self, client, fake):
+    @with_client
+    async def test_calls_in_flight_fail_with_a_clear_error(self, client, fake):
         await put(client)
         fake.nodes[0].script("Get", Stall())
         fake.nodes[0].script("Commit", Stall())
@@ -310,13 +310,13 @@ class TestClosing:
         await until(lambda: fake.nodes[0].count("Commit") == 2)
         await client.close()
         got, unknown, scanned = await asyncio.gather(*calls, return_exceptions=True)
-        words = "this client is closed; make a new AsyncStatehouse()"
-        assert str(got) == str(scanned) == words
+        message = "this client is closed; make a new AsyncStatehouse()"
+        assert str(got) == str(scanned) == message
         assert isinstance(unknown, OutcomeUnknownError)
-        assert words in str(unknown)
+        assert message in str(unknown)
 
-    @alone
-    async def test_a_follower_under_way_fails_with_words(self, client, fake):
+    @with_client
+    async def test_follow_in_flight_fails_with_a_clear_error(self, client, fake):
         await put(client)
         events = client.replay("a", follow=True)
         assert (await anext(events)).commit_ts == 1
@@ -326,8 +326,8 @@ class TestClosing:
         with pytest.raises(StatehouseError, match="closed"):
             await waiting
 
-    @alone
-    async def test_a_closed_client_says_so_and_may_be_closed_again(self, client, fake):
+    @with_client
+    async def test_closed_client_raises_and_close_is_idempotent(self, client, fake):
         await put(client)
         await client.close()
         await client.close()
@@ -336,18 +336,18 @@ class TestClosing:
         with pytest.raises(StatehouseError, match="closed"):
             await put(client)
 
-    def test_a_client_that_is_never_used_closes_in_silence(self):
-        async def whole():
+    def test_unused_client_closes_cleanly(self):
+        async def main():
             async with AsyncStatehouse("127.0.0.1:1"):
                 pass
 
-        asyncio.run(whole())
+        asyncio.run(main())
 
-    def test_a_program_that_forgets_to_close_ends_in_silence(self, elsewhere):
+    def test_unclosed_client_exits_without_warnings(self, elsewhere):
         code = (
             "import asyncio; from statehouse import AsyncStatehouse\n"
             "async def main():\n"
-            # A busy machine is not what this test is about.
+            # Avoid slow-callback warnings on a busy machine.
             "    asyncio.get_running_loop().slow_callback_duration = 60\n"
             f"    client = AsyncStatehouse({elsewhere!r})\n"
             "    async with client.begin_transaction() as tx:\n"
@@ -356,18 +356,18 @@ class TestClosing:
             "        break\n"
             "asyncio.run(main())\n"
         )
-        told = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-X", "dev", "-W", "error", "-c", code],
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-        assert (told.returncode, told.stdout, told.stderr) == (0, "", "")
+        assert (process.returncode, process.stdout, process.stderr) == (0, "", "")
 
 
-class TestWhereItBelongs:
-    def test_another_event_loop_is_told_apart(self, fake):
+class TestEventLoops:
+    def test_use_from_another_event_loop_is_rejected(self, fake):
         client = AsyncStatehouse(fake.url)
         first = asyncio.new_event_loop()
         assert first.run_until_complete(put(client)) == 1
@@ -383,7 +383,7 @@ class TestWhereItBelongs:
         first.run_until_complete(client.close())
         first.close()
 
-    def test_a_client_may_be_made_before_there_is_a_loop(self, fake):
+    def test_client_can_be_created_before_the_loop(self, fake):
         client = AsyncStatehouse(fake.url)
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
@@ -394,13 +394,13 @@ class TestWhereItBelongs:
 
         asyncio.run(use())
 
-    def test_without_a_loop_it_says_what_to_use(self, fake):
+    def test_use_without_a_loop_is_rejected(self, fake):
         with pytest.raises(StatehouseError, match="no event loop"):
             AsyncStatehouse(fake.url).replay("a")
 
 
-def test_unavailable_is_told_as_by_the_other_client(fake):
-    async def whole():
+def test_unavailable_cluster_raises_the_usual_errors(fake):
+    async def main():
         async with AsyncStatehouse(fake.url) as client:
             await put(client)
             client._session.timeout_s = 1.2
@@ -411,4 +411,4 @@ def test_unavailable_is_told_as_by_the_other_client(fake):
             with pytest.raises(TransactionError):
                 await put(client)
 
-    asyncio.run(whole())
+    asyncio.run(main())

@@ -2,6 +2,8 @@
 
 import inspect
 import re
+import subprocess
+import sys
 import typing
 
 import pytest
@@ -46,11 +48,26 @@ def test_annotations_resolve_at_run_time(name):
         assert typing.get_type_hints(item).keys() >= inspect.get_annotations(item).keys()
 
 
+def test_importing_the_package_loads_no_submodule_or_server_dependency():
+    code = (
+        "import sys, statehouse; print([name for name in sys.modules if name.split('.')[0] in"
+        " ('rocksdict', 'pysyncobj', 'click', 'rich', 'statehouse_cluster')"
+        " or name.startswith(('statehouse.', 'google.protobuf.struct_pb2.'))])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[]"
+
+
+@pytest.mark.parametrize("name", statehouse.__all__)
+def test_export_and_its_methods_have_docstrings(name):
+    assert inspect.getdoc(EXPORTS[name])
+    for member_name, member in vars(EXPORTS[name]).items():
+        if inspect.isfunction(member) and not member_name.startswith("_"):
+            assert inspect.getdoc(member), member_name
+
+
 @pytest.mark.parametrize("name", CLIENT_CLASSES)
 def test_docstrings_describe_parameters_and_results(name):
     for method in public_methods(EXPORTS[name]).values():
-        if not method.__qualname__.startswith((f"{name}.", "BaseTransaction.")):
-            continue  # Inherited bookkeeping that only the SDK itself calls.
         docstring = inspect.getdoc(method)
         signature = inspect.signature(method)
         arguments = docstring.partition("Args:\n")[2].partition("\n\n")[0]

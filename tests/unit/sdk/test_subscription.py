@@ -240,4 +240,4 @@ def test_a_label_in_a_transaction_needs_a_number(blocking):
 def test_it_says_where_it_stands():
     _, reader = existing()
     assert repr(reader) == "<SubscriptionReader 'c' of a: through 5>"
-    assert reader.mark_at(7) == CursorChange("c", 7, "a", "")
+    assert reader._change_to(7) == CursorChange("c", 7, "a", "")

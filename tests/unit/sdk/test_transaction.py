@@ -1,4 +1,4 @@
-"""What a user holds between begin and commit: buffering, reads, preconditions, and every end."""
+"""Transactions against fake nodes: buffering, reads, preconditions and the life cycle."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from statehouse.models.events import Metadata
 
 @pytest.fixture
 def connect():
-    """One client: what a transaction buffers is the same source for both."""
+    """Test only the blocking client: both clients share `BaseTransaction`."""
     return Statehouse
 
 
@@ -40,60 +40,60 @@ def put(client, **values):
             tx.write("a", key, value)
 
 
-class TestForgetting:
-    def test_a_transaction_that_is_dropped_with_writes_warns(self, client):
+class TestUncommittedWarning:
+    def test_dropping_uncommitted_writes_warns(self, client):
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
         with pytest.warns(RuntimeWarning, match="1 operations> was never committed"):
             del tx
 
-    def test_one_that_was_ended_or_only_read_does_not(self, client, recwarn):
+    def test_finished_or_read_only_transaction_does_not_warn(self, client, recwarn):
         put(client, k=1)
-        aborted, reader, refused = (client.begin_transaction() for _ in range(3))
+        aborted, reader, conflicting = (client.begin_transaction() for _ in range(3))
         aborted.write("a", "k", 2)
         aborted.abort()
         reader.get("a", "k")
-        refused.write("a", "k", 3, if_version=7)
+        conflicting.write("a", "k", 3, if_version=7)
         with pytest.raises(ConflictError):
-            refused.commit()
+            conflicting.commit()
         warnings.simplefilter("always")
-        del aborted, reader, refused
+        del aborted, reader, conflicting
         assert not recwarn.list
 
 
 class TestBuffering:
-    def test_nothing_is_sent_before_the_commit(self, client, fake, tx):
+    def test_nothing_is_sent_before_commit(self, client, fake, tx):
         tx.write("a", "k", 1)
         tx.delete("a", "l")
         assert [node.calls for node in fake.nodes] == [[], [], []]
         assert tx.commit() == 1
         assert fake.nodes[0].count("Commit") == 1
 
-    def test_a_value_changed_after_the_write_is_stored_as_it_was(self, client, tx):
+    def test_value_is_copied_when_written(self, client, tx):
         value = {"list": [1]}
         tx.write("a", "k", value)
         value["list"].append(2)
         tx.commit()
         assert client.get_state("a", "k").value == {"list": [1]}
 
-    def test_a_transaction_may_span_agents_and_namespaces(self, client, tx):
+    def test_transaction_spans_agents_and_namespaces(self, client, tx):
         tx.write("a", "k", 1)
         tx.write("b", "k", 2, namespace="other")
         tx.commit()
         assert client.get_state("b", "k", "other").commit_ts == client.get_state("a", "k").commit_ts
 
-    def test_two_writes_of_one_key_make_two_versions(self, client, tx):
+    def test_two_writes_of_one_key_create_two_versions(self, client, tx):
         tx.write("a", "k", 1)
         tx.write("a", "k", 2)
         tx.commit()
         assert tx.versions == [1, 2]
         assert client.get_state("a", "k").value == 2
 
-    def test_an_empty_transaction_commits(self, tx):
+    def test_empty_transaction_commits(self, tx):
         assert tx.commit() == 1
         assert tx.versions == []
 
-    def test_metadata_and_transaction_id_are_kept_with_the_event(self, client):
+    def test_event_has_the_metadata_and_transaction_id(self, client):
         tx = client.begin_transaction(
             actor="me", reason="why", run_id="r", tool_call_id="t", caused_by=7, extra={"x": "y"}
         )
@@ -104,25 +104,25 @@ class TestBuffering:
         assert event.metadata == Metadata("me", "why", "r", "t", (7,), {"x": "y"})
 
     @pytest.mark.parametrize("options", [{"actor": 7}, {"extra": {"x": 1}}, {"caused_by": [-1]}])
-    def test_wrong_metadata_is_refused_at_once(self, client, options):
+    def test_invalid_metadata_is_rejected_immediately(self, client, options):
         with pytest.raises(InvalidRequestError):
             client.begin_transaction(**options)
 
-    def test_a_refused_value_leaves_the_transaction_usable(self, client, tx):
+    def test_invalid_value_leaves_the_transaction_usable(self, client, tx):
         with pytest.raises(InvalidValueError):
             tx.write("a", "k", {1})
         tx.write("a", "k", [1])
         tx.commit()
         assert client.get_state("a", "k").value == [1]
 
-    def test_too_many_operations_are_refused_with_the_limit(self, tx):
+    def test_too_many_operations_reports_the_limit(self, tx):
         for number in range(1024):
             tx.delete("a", f"k{number}")
         with pytest.raises(TooLargeError) as caught:
             tx.delete("a", "one more")
         assert caught.value.limit_name == "transaction_operations_max"
 
-    def test_too_many_bytes_are_refused_before_they_are_sent(self, fake, tx):
+    def test_oversized_transaction_is_rejected_before_sending(self, fake, tx):
         for number in range(4):
             tx.write("a", f"k{number}", b"x" * 1024 * 1000)
         with pytest.raises(TransactionAbortedError) as caught:
@@ -131,20 +131,28 @@ class TestBuffering:
         assert fake.nodes[0].count("Commit") == 0
 
 
-class TestReadingInside:
-    def test_a_read_is_true_where_the_key_holds_a_value(self, client, tx):
+class TestReads:
+    def test_record_is_truthy_if_the_key_has_a_value(self, client, tx):
         put(client, zero=0)
         assert tx.get_state("a", "zero")
         assert not tx.get_state("a", "nothing")
 
-    def test_a_read_sees_the_own_write_and_the_own_delete(self, tx):
+    def test_get_returns_the_value_or_the_default(self, client, tx):
+        put(client, zero=0, null=None)
+        tx.put("a", "own", [1])
+        values = [tx.get("a", key, "default") for key in ("zero", "null", "own", "missing")]
+        assert values == [0, None, [1], "default"]
+        assert tx.get("a", "missing") is None
+        tx.commit()
+
+    def test_reads_see_own_writes_and_deletes(self, tx):
         tx.write("a", "k", {"x": 1})
         assert tx.get("a", "k") == {"x": 1}
         assert tx.get_state("a", "k").version == 0
         tx.delete("a", "k")
         assert not tx.get_state("a", "k").exists
 
-    def test_a_read_is_repeatable_and_checked_at_commit(self, client, tx):
+    def test_reads_are_repeatable_and_validated_at_commit(self, client, tx):
         assert not tx.get_state("a", "k").exists
         with client.begin_transaction() as other:
             other.write("a", "k", "theirs")
@@ -157,7 +165,7 @@ class TestReadingInside:
         assert "default/a/k: expected version 0, found version 1" in str(caught.value)
         assert not client.get_state("a", "result").exists
 
-    def test_all_reads_see_the_state_of_the_first_one(self, client, tx):
+    def test_reads_share_the_snapshot_of_the_first_read(self, client, tx):
         put(client, x=50, y=50)
         x = tx.get("a", "x")
         put(client, x=40, y=60)
@@ -165,7 +173,7 @@ class TestReadingInside:
         with pytest.raises(ConflictError):
             tx.commit()
 
-    def test_a_delete_between_read_and_commit_is_noticed(self, client, tx):
+    def test_concurrent_delete_conflicts(self, client, tx):
         with client.begin_transaction() as first:
             first.write("a", "k", 1)
         tx.get_state("a", "k")
@@ -190,7 +198,7 @@ class TestPreconditions:
             ("there", {"unchanged_since": 1}),
         ],
     )
-    def test_what_holds_lets_the_commit_through(self, client, key, condition):
+    def test_satisfied_precondition_commits(self, client, key, condition):
         tx = client.begin_transaction()
         tx.require("a", key, **condition)
         tx.write("a", "k", 1, **{f"if_{name}": value for name, value in condition.items()})
@@ -208,18 +216,18 @@ class TestPreconditions:
         ],
     )
     @pytest.mark.parametrize("verb", ["write", "delete"])
-    def test_what_does_not_hold_is_told(self, client, tx, verb, condition, expected):
+    def test_failed_precondition_is_reported(self, client, tx, verb, condition, expected):
         value = [2] if verb == "write" else []
         getattr(tx, verb)("a", "there", *value, **condition)
         with pytest.raises(ConflictError, match=expected):
             tx.commit()
         assert client.get_state("a", "there").version == 1
 
-    def test_require_without_a_demand_is_refused(self, tx):
+    def test_require_without_a_condition_is_rejected(self, tx):
         with pytest.raises(InvalidRequestError, match="needs"):
             tx.require("a", "k")
 
-    def test_a_conflict_ends_the_transaction(self, tx):
+    def test_conflict_aborts_the_transaction(self, tx):
         tx.require("a", "there", absent=True)
         with pytest.raises(ConflictError):
             tx.commit()
@@ -227,28 +235,28 @@ class TestPreconditions:
             tx.commit()
 
 
-class TestTheEnd:
-    def test_a_clean_block_commits_and_tells_where(self, client):
+class TestLifeCycle:
+    def test_block_commits_on_exit(self, client):
         with client.begin_transaction() as tx:
             tx.write("a", "k", 1)
         assert (tx.commit_ts, tx.versions) == (1, [1])
         assert tx.committed_at_us is not None
 
-    def test_an_exception_aborts_and_comes_out_unchanged(self, client, fake):
+    def test_exception_aborts_and_propagates(self, client, fake):
         with pytest.raises(ZeroDivisionError), client.begin_transaction() as tx:
             tx.write("a", "k", 1 / 0)
         assert fake.state.commit_ts == 0
         with pytest.raises(TransactionFinishedError):
             tx.write("a", "k", 1)
 
-    def test_a_block_that_committed_or_aborted_itself_is_left_alone(self, client, fake):
+    def test_block_does_not_commit_a_finished_transaction(self, client, fake):
         with client.begin_transaction() as tx:
             tx.commit()
         with client.begin_transaction() as tx:
             tx.abort()
         assert fake.state.commit_ts == 1
 
-    def test_nothing_works_after_a_commit(self, tx):
+    def test_committed_transaction_rejects_all_calls(self, tx):
         tx.commit()
         for use in (
             tx.commit,
@@ -261,20 +269,20 @@ class TestTheEnd:
             with pytest.raises(TransactionError, match="committed"):
                 use()
 
-    def test_a_second_abort_does_nothing(self, tx):
+    def test_abort_is_idempotent(self, tx):
         tx.abort()
         tx.abort()
         with pytest.raises(TransactionFinishedError):
             tx.commit()
 
-    def test_an_expired_transaction_says_so_and_writes_nothing(self, client, fake):
+    def test_expired_transaction_raises_and_writes_nothing(self, client, fake):
         tx = client.begin_transaction(timeout_ms=0)
         for use in (lambda: tx.write("a", "k", 1), tx.commit, tx.commit):
             with pytest.raises(TransactionExpiredError, match="expired"):
                 use()
         assert fake.state.commit_ts == 0
 
-    def test_an_expiring_block_raises_at_its_end(self, client):
+    def test_block_that_expires_raises_on_exit(self, client):
         def too_slow():
             with client.begin_transaction(timeout_ms=30) as tx:
                 tx.write("a", "k", 1)
@@ -283,17 +291,17 @@ class TestTheEnd:
         with pytest.raises(TransactionError, match="expired"):
             too_slow()
 
-    def test_a_machine_that_goes_on_twice_from_one_snapshot_commits_twice(self, fake):
-        with Statehouse(fake.url) as one, Statehouse(fake.url) as other:
-            one.put("a", "k", 0)
-            other._session.op_ids._identity = deepcopy(one._session.op_ids._identity)
-            numbers = transaction._random.getstate()
-            one.put("a", "k", 1)
-            transaction._random.setstate(numbers)
-            other.put("a", "k", 1)
+    def test_cloned_vms_do_not_deduplicate_each_other(self, fake):
+        with Statehouse(fake.url) as original, Statehouse(fake.url) as clone:
+            original.put("a", "k", 0)
+            clone._session.op_ids._identity = deepcopy(original._session.op_ids._identity)
+            random_state = transaction._random.getstate()
+            original.put("a", "k", 1)
+            transaction._random.setstate(random_state)
+            clone.put("a", "k", 1)
             assert fake.state.commit_ts == 3
 
-    def test_an_error_of_a_commit_can_be_pickled(self, tx):
+    def test_commit_error_can_be_pickled(self, tx):
         tx.require("a", "k", version=3)
         with pytest.raises(ConflictError) as caught:
             tx.commit()

@@ -1,4 +1,4 @@
-"""Appends, sums and creations, on a real node."""
+"""`append`, `increment` and `create` on a real node."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
-def on_a_node(tmp_path):
-    """Runs a scenario with a client of a node of its own."""
+def run_with_client(tmp_path):
+    """Run an async scenario with a client of a new node."""
 
-    def go(scenario):
-        async def served():
+    def run_scenario(scenario):
+        async def main():
             async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
                 await scenario(client)
 
-        run(served)
+        run(main)
 
-    return go
+    return run_scenario
 
 
-def test_results_stand_in_the_order_of_the_operations(on_a_node):
+def test_results_are_in_operation_order(run_with_client):
     async def scenario(client):
         await client.put("a", "there", 1)
         async with client.begin_transaction() as tx:
@@ -44,10 +44,10 @@ def test_results_stand_in_the_order_of_the_operations(on_a_node):
         assert await client.get("a", key) == b"raw"
         assert await client.get("a", "there") == 1
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_a_key_is_deleted_in_one_line_and_its_past_stays(on_a_node):
+def test_delete_keeps_history(run_with_client):
     async def scenario(client):
         written = await client.put("a", "k", 1)
         deleted = await client.delete("a", "k", reason="over")
@@ -60,10 +60,10 @@ def test_a_key_is_deleted_in_one_line_and_its_past_stays(on_a_node):
             await claim.delete("mine")
         assert await client.list_keys("a") == []
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monkeypatch):
+def test_retried_increment_has_no_result_after_erasure(run_with_client, monkeypatch):
     async def scenario(client):
         async def commit_erase_and_retry(node, commits):
             await node.commit(commits[0][0])
@@ -82,10 +82,10 @@ def test_the_retry_of_an_add_gets_no_sum_once_the_key_is_erased(on_a_node, monke
         ):
             await client.increment("a", "n", 5)
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_many_at_once_never_conflict(on_a_node):
+def test_concurrent_operations_do_not_conflict(run_with_client):
     async def scenario(client):
         sums = await asyncio.gather(*[client.increment("a", "n") for _ in range(100)])
         assert sorted(sums) == list(range(1, 101))
@@ -96,26 +96,26 @@ def test_many_at_once_never_conflict(on_a_node):
         assert created.count(True) == 1
         assert await client.get("a", "first") == created.index(True)
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_adding_to_something_else_names_the_key_and_its_type(on_a_node):
+def test_increment_of_a_non_integer_reports_key_and_type(run_with_client):
     async def scenario(client):
         await client.put("a", "words", ["x"])
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
         tx.increment("a", "words", 1)
-        with pytest.raises(NotAnIntegerError) as refused:
+        with pytest.raises(NotAnIntegerError) as caught:
             await tx.commit()
-        error = pickle.loads(pickle.dumps(refused.value))
+        error = pickle.loads(pickle.dumps(caught.value))
         assert (error.agent_id, error.key, error.kind) == ("a", "words", "array")
         assert "nothing was written" in str(error)
         assert await client.list_keys("a") == ["words"]
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
+def test_results_of_increment_and_create_cannot_be_read_before_commit(run_with_client):
     async def scenario(client):
         tx = client.begin_transaction()
         tx.increment("a", "n")
@@ -130,17 +130,17 @@ def test_a_transaction_cannot_read_what_the_commit_will_decide(on_a_node):
         await tx.commit()
         assert tx.results == [1, True, "log/0000000000000001-0002", None]
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
 @pytest.mark.parametrize("number", [True, 1.0, "1", None, 2**63, -(2**63) - 1])
-def test_only_whole_numbers_of_64_bits_can_be_added(number):
+def test_increment_requires_a_64_bit_integer(number):
     tx = AsyncStatehouse().begin_transaction()
     with pytest.raises(InvalidRequestError, match="signed 64-bit integer"):
         tx.increment("a", "n", number)
 
 
-def test_values_may_go_by_themselves(on_a_node):
+def test_operations_accept_a_ttl(run_with_client):
     async def scenario(client):
         key = await client.append("a", "log/", 1, ttl=60)
         assert await client.create("a", "k", 1, ttl=60)
@@ -151,10 +151,10 @@ def test_values_may_go_by_themselves(on_a_node):
                 tx.append("a", "log/", 3, ttl=0)
         assert await client.get("a", key) == 2
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_a_prefix_leaves_room_for_the_rest_of_the_key():
+def test_append_prefix_must_leave_space_for_the_suffix():
     tx = AsyncStatehouse().begin_transaction()
     with pytest.raises(InvalidRequestError, match="prefix is empty"):
         tx.append("a", "", 1)
@@ -163,7 +163,7 @@ def test_a_prefix_leaves_room_for_the_rest_of_the_key():
     tx.append("a", "x" * 1003, 1)
 
 
-def test_history_tells_how_values_came_to_be_and_proves_it(on_a_node):
+def test_events_record_and_hash_the_action(run_with_client):
     async def scenario(client):
         async with client.begin_transaction() as tx:
             tx.create("a", "k", 1)
@@ -172,10 +172,10 @@ def test_history_tells_how_values_came_to_be_and_proves_it(on_a_node):
             tx.write("a", "n", 2)
             tx.append("a", "log/", 3)
         (event,) = [event async for event in client.replay("a", with_proof=True)]
-        assert [one.action for one in event.operations] == ["create", "add", "", "append"]
+        assert [op.action for op in event.operations] == ["create", "add", "", "append"]
         assert "by=append" in str(event)
         assert check_events([event]).ok
         event.operations[1].action = ""
         assert "version 1 of key 'n'" in check_events([event]).fault
 
-    on_a_node(scenario)
+    run_with_client(scenario)

@@ -1,4 +1,4 @@
-"""Lists, scans and several keys within a transaction, on a real node."""
+"""Range reads and multi-key reads in a transaction, on a real node."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
-def on_a_node(tmp_path):
-    """Runs a scenario with a client of a node of its own."""
+def run_with_client(tmp_path):
+    """Run an async scenario with a client of a new node."""
 
-    def go(scenario):
-        async def served():
+    def run_scenario(scenario):
+        async def main():
             async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
                 await scenario(client)
 
-        run(served)
+        run(main)
 
-    return go
+    return run_scenario
 
 
 async def put(client, **values):
@@ -33,21 +33,21 @@ async def put(client, **values):
             tx.write("room", key, value)
 
 
-def test_at_most_one_of_two_bookings_that_saw_an_empty_list_commits(on_a_node):
+def test_phantom_write_conflicts(run_with_client):
     async def scenario(client):
         first, second = client.begin_transaction(), client.begin_transaction()
         for number, tx in enumerate((first, second)):
             assert await tx.list_keys("room", prefix="booking/") == []
             tx.write("room", f"booking/{number}", "me")
         await first.commit()
-        with pytest.raises(ConflictError) as refused:
+        with pytest.raises(ConflictError) as caught:
             await second.commit()
-        assert [conflict.key for conflict in refused.value.conflicts] == ["booking/0"]
+        assert [conflict.key for conflict in caught.value.conflicts] == ["booking/0"]
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_transact_reads_again_until_nobody_came_between(on_a_node):
+def test_transact_retries_range_conflicts(run_with_client):
     async def scenario(client):
         async def book(tx):
             if await tx.scan_prefix("room", "booking/"):
@@ -59,20 +59,22 @@ def test_transact_reads_again_until_nobody_came_between(on_a_node):
         assert booked.count(True) == 1
         assert len(await client.list_keys("room")) == 1
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_all_reads_see_one_commit_whichever_comes_first(on_a_node):
+def test_all_kinds_of_read_share_one_snapshot(run_with_client):
     async def scenario(client):
         async def by_list(tx):
             return await tx.list_keys("room")
 
         async def by_scan(tx):
-            return [one.key for one in await tx.scan_prefix("room", "")]
+            return [record.key for record in await tx.scan_prefix("room", "")]
 
         async def by_many(tx):
             return [
-                key for key, one in (await tx.get_many("room", ["a", "b"])).items() if one.exists
+                key
+                for key, record in (await tx.get_many("room", ["a", "b"])).items()
+                if record.exists
             ]
 
         await put(client, a=1)
@@ -88,10 +90,10 @@ def test_all_reads_see_one_commit_whichever_comes_first(on_a_node):
             async with client.begin_transaction() as clearing:
                 clearing.delete("room", "b")
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_only_the_stretch_that_was_walked_is_checked(on_a_node):
+def test_only_the_range_that_was_read_is_validated(run_with_client):
     async def scenario(client):
         await put(client, a=1, c=1, e=1, g=1)
         for page, keys, inside in (
@@ -115,10 +117,10 @@ def test_only_the_stretch_that_was_walked_is_checked(on_a_node):
                 else:
                     await tx.commit()
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_pages_mix_in_own_writes_as_if_they_were_committed(on_a_node):
+def test_pages_include_own_writes(run_with_client):
     async def scenario(client):
         random = Random(3)
         for _ in range(60):
@@ -137,41 +139,41 @@ def test_pages_mix_in_own_writes_as_if_they_were_committed(on_a_node):
                     await tx.commit()
             for reverse in (False, True):
                 limit, after = random.randint(1, 4), random.choice(["", *names])
-                found = await tx.scan_prefix(agent, "", limit=limit, after=after, reverse=reverse)
+                records = await tx.scan_prefix(agent, "", limit=limit, after=after, reverse=reverse)
                 expected = [
                     (key, state[key])
                     for key in sorted(state, reverse=reverse)
                     if not after or (key < after if reverse else key > after)
                 ]
-                assert [(one.key, one.value) for one in found] == expected[:limit]
+                assert [(record.key, record.value) for record in records] == expected[:limit]
                 keys = await tx.list_keys(agent, limit=limit, after=after, reverse=reverse)
                 assert keys == [key for key, _ in expected[:limit]]
             await tx.commit()
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_several_keys_are_one_call_and_each_is_checked(on_a_node):
+def test_get_many_validates_each_key(run_with_client):
     async def scenario(client):
         await put(client, a=1, b=2)
         tx = client.begin_transaction()
         tx.write("room", "own", 3)
-        found = await tx.get_many("room", ["b", "own", "none", "a"])
-        assert {key: one.value for key, one in found.items()} == {
+        records = await tx.get_many("room", ["b", "own", "none", "a"])
+        assert {key: record.value for key, record in records.items()} == {
             "b": 2,
             "own": 3,
             "none": None,
             "a": 1,
         }
-        assert await tx.get_many("room", ["a"]) == {"a": found["a"]}
+        assert await tx.get_many("room", ["a"]) == {"a": records["a"]}
         await put(client, none=1)
         with pytest.raises(ConflictError):
             await tx.commit()
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_several_reads_of_a_transaction_are_one_call_and_all_are_checked(on_a_node):
+def test_read_validates_each_query(run_with_client):
     queries = (Get("room", "a"), Scan("room", "b", limit=2, reverse=True), Get("room", "own"))
 
     async def scenario(client):
@@ -181,7 +183,7 @@ def test_several_reads_of_a_transaction_are_one_call_and_all_are_checked(on_a_no
             tx.write("room", "own", 2)
             tx.delete("room", "b3")
             a, page, own = (await tx.read(*queries, Scan("room", limit=0)))[:3]
-            assert (a.value, own.value, [one.key for one in page]) == (1, 2, ["b2", "b1"])
+            assert (a.value, own.value, [record.key for record in page]) == (1, 2, ["b2", "b1"])
             await put(client, **{key: 1})
             if key in ("a", "b1", "b2"):
                 with pytest.raises(ConflictError):
@@ -194,10 +196,10 @@ def test_several_reads_of_a_transaction_are_one_call_and_all_are_checked(on_a_no
         with pytest.raises(InvalidRequestError, match="reads from one snapshot"):
             await client.begin_transaction().read(Get("room", "a", at=1))
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_wrong_arguments_leave_the_transaction_usable(on_a_node):
+def test_invalid_arguments_leave_the_transaction_usable(run_with_client):
     async def scenario(client):
         tx = client.begin_transaction()
         with pytest.raises(InvalidRequestError, match="does not begin with the prefix"):
@@ -211,10 +213,10 @@ def test_wrong_arguments_leave_the_transaction_usable(on_a_node):
             await tx.list_keys("room", prefix="x")
         await tx.commit()
 
-    on_a_node(scenario)
+    run_with_client(scenario)
 
 
-def test_explain_names_the_lists_and_follows_what_they_held(on_a_node):
+def test_explain_includes_range_reads(run_with_client):
     async def scenario(client):
         await put(client, **{"note/1": "dry"})
         await put(client, **{"note/2": "wet", "other": 1})
@@ -222,17 +224,17 @@ def test_explain_names_the_lists_and_follows_what_they_held(on_a_node):
             await tx.scan_prefix("room", "note/", limit=1, reverse=True)
             await tx.list_keys("nobody", prefix="x/")
             tx.write("room", "sum", "wet")
-        why = await client.explain("room", "sum")
-        assert [str(one) for one in why.root.ranges] == [
+        explanation = await client.explain("room", "sum")
+        assert [str(key_range) for key_range in explanation.root.ranges] == [
             "room/note/* from the end up to note/2",
             "nobody/x/*",
         ]
-        assert [(read.key, read.commit_ts) for read in why.root.reads] == [("note/2", 2)]
-        assert sorted(why.commits) == [2, 3]
-        assert why.tree()[1:3] == [
+        assert [(read.key, read.commit_ts) for read in explanation.root.reads] == [("note/2", 2)]
+        assert sorted(explanation.commits) == [2, 3]
+        assert explanation.tree()[1:3] == [
             "├─ had listed room/note/* from the end up to note/2 at 2",
             "├─ had listed nobody/x/* at 2",
         ]
-        assert why.to_dict()["commits"][0]["ranges"][1]["agent_id"] == "nobody"
+        assert explanation.to_dict()["commits"][0]["ranges"][1]["agent_id"] == "nobody"
 
-    on_a_node(scenario)
+    run_with_client(scenario)

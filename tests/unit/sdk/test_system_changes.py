@@ -1,4 +1,4 @@
-"""Labels, forks and cursors as commits: what is sent, what is raised, and what is tried again."""
+"""Calls that commit a system record: labels, forks, cursors and access control."""
 
 from __future__ import annotations
 
@@ -37,36 +37,36 @@ class TestLabels:
     def set_label(self, session, at=None, name="then"):
         return session.run(labels.set_label(session, transaction(), "a", name, at))
 
-    def test_without_a_point_it_names_now(self):
+    def test_defaults_to_the_latest_commit(self):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
         assert self.set_label(session) == 9
         assert not session.requests["Resolve"][0].HasField("at")
         (operation,) = session.requests["Commit"][0].operations
         assert (operation.agent_id, operation.mark.label.commit_ts) == ("a", 9)
 
-    def test_the_empty_beginning_has_no_label(self):
+    def test_commit_ts_zero_cannot_be_labelled(self):
         with pytest.raises(InvalidRequestError, match="empty beginning"):
             self.set_label(ScriptedSession(Resolve=[resolved(0)]), 0)
 
     @pytest.mark.parametrize("name", ["", "12", "-1", "2024-01-01", "20240101T120000Z", 5, None])
-    def test_a_name_that_reads_like_a_point_is_refused(self, name):
+    def test_name_that_parses_as_a_point_is_rejected(self, name):
         with pytest.raises(InvalidRequestError):
             self.set_label(ScriptedSession(), 1, name)
 
-    def test_what_a_commit_is_refused_for_is_raised_as_it_is(self):
+    def test_cause_of_a_rejected_commit_is_raised_directly(self):
         session = ScriptedSession(
             Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(InvalidRequestError("no"))]
         )
         with pytest.raises(InvalidRequestError, match="no"):
             self.set_label(session)
 
-    def test_the_deletion_of_none_says_so(self):
+    def test_deleting_a_missing_label_raises(self):
         session = ScriptedSession(Status=STATUS, Commit=[rejected(LabelNotFoundError("none"))])
         with pytest.raises(LabelNotFoundError):
             session.run(labels.delete_label(session, transaction(), "a", "then"))
 
     @pytest.mark.parametrize("name", ["merged/a", 'merged-keys/["a","",null]'])
-    def test_those_that_merges_keep_are_neither_set_nor_deleted(self, name):
+    def test_merge_labels_are_reserved(self, name):
         with pytest.raises(InvalidRequestError, match="kept by merge"):
             self.set_label(ScriptedSession(), 1, name)
         with pytest.raises(InvalidRequestError, match="kept by merge"):
@@ -77,7 +77,7 @@ class TestForks:
     def forked(self, session, at=None):
         return session.run(forks.fork(session, transaction(), "a", "b", at))
 
-    def test_it_is_one_commit_of_the_new_agent(self):
+    def test_fork_is_one_commit_of_the_new_agent(self):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
         point = self.forked(session, "then")
         assert (point.agent_id, point.parent_id, point.commit_ts) == ("b", "a", 9)
@@ -86,34 +86,34 @@ class TestForks:
         (operation,) = session.requests["Commit"][0].operations
         assert (operation.agent_id, operation.mark.fork.parent_id) == ("b", "a")
 
-    def test_an_agent_that_exists_is_refused(self):
+    def test_existing_agent_is_rejected(self):
         session = ScriptedSession(
             Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(AgentExistsError("there"))]
         )
         with pytest.raises(AgentExistsError):
             self.forked(session)
 
-    def test_an_unknown_outcome_says_where_to_look(self, monkeypatch):
+    def test_unknown_outcome_suggests_lineage(self, monkeypatch):
         session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[lost()])
         monkeypatch.setattr(session, "timeout_s", 0.0)
         with pytest.raises(OutcomeUnknownError, match=r"lineage\('b'\)"):
             self.forked(session)
 
 
-def test_a_cursor_that_is_not_there_cannot_be_deleted():
+def test_deleting_a_missing_cursor_raises():
     session = ScriptedSession(GetCursor=[wire.GetCursorResponse(cursor=wire.Cursor(version=3))])
     with pytest.raises(NotFoundError, match="'c'"):
         session.run(subscription.delete_cursor(session, transaction(), "c"))
 
 
 @pytest.mark.parametrize("number", [-1, 1.5, True, 2**64])
-def test_a_quota_is_a_number_that_can_be_sent(number):
+def test_quota_must_be_an_unsigned_64_bit_integer(number):
     with Statehouse("127.0.0.1:1") as client, pytest.raises(InvalidRequestError, match="watchers"):
         client.auth.set_role("slow", quota=Quota(watchers=number))
 
 
-def test_a_moment_without_a_time_zone_bans_nothing_and_ends_no_token():
+def test_naive_datetime_is_rejected_for_revocation_and_expiry():
     with Statehouse("127.0.0.1:1") as client:
-        for ask in (client.auth.revoke_certificates_before, client.auth.create_token):
+        for call in (client.auth.revoke_certificates_before, client.auth.create_token):
             with pytest.raises(InvalidRequestError, match="no time zone"):
-                ask("user/ada", datetime(2031, 5, 1))
+                call("user/ada", datetime(2031, 5, 1))

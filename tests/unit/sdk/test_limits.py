@@ -1,0 +1,9 @@
+from statehouse_server.core import limits as server_limits
+
+from statehouse import limits
+
+
+def test_client_limits_match_the_server():
+    for name, value in vars(limits).items():
+        if name.isupper() and name != "INTEGER_DIGITS_MAX":
+            assert getattr(server_limits, name) == value, name
