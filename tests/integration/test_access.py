@@ -83,7 +83,7 @@ def test_erasure_reports_and_erases_only_permitted_agents(secure):
 
 
 def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
-    secure.admit("planner", Grant.on("plan/*", "read"), Grant.on("plan/own*", "erase"))
+    secure.create_user("planner", Grant.on("plan/*", "read"), Grant.on("plan/own*", "erase"))
     with secure.client() as admin, secure.client("planner") as planner:
         admin.put("own", "phone", "555-0199", namespace="plan")
         for parent, fork in (("own", "foreign"), ("foreign", "own-copy")):
@@ -98,7 +98,7 @@ def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
 
 
 def test_a_dry_run_does_not_disclose_the_keys_of_a_hidden_fork(secure):
-    secure.admit("prober", Grant.on("probe/own", "read", "write"))
+    secure.create_user("prober", Grant.on("probe/own", "read", "write"))
     with secure.client() as admin, secure.client("prober") as prober:
         prober.put("own", "unrelated", 1, namespace="probe")
         admin.fork("own", "hidden", namespace="probe")
@@ -199,9 +199,13 @@ def test_restricted_user_can_delete_only_its_own_cursors(secure):
 
 def test_reserved_access_namespace_cannot_be_addressed(secure):
     with secure.client() as admin:
-        for names in (("a", "k", "\0access"), ("\0access", "k"), ("a", "\0access")):
+        for agent, key, namespace in (
+            ("a", "k", "\0access"),
+            ("\0access", "k", None),
+            ("a", "\0access", None),
+        ):
             with pytest.raises(InvalidRequestError):
-                admin.put(*names[:2], 1, *names[2:])
+                admin.put(agent, key, 1, namespace=namespace)
     location = {"namespace": "\0access", "agent_id": "\0access", "key": "user/admin"}
     bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
     for name in ("Get", "ListKeys", "Replay"):
@@ -257,7 +261,7 @@ def test_quota_throttles_only_its_user(secure):
 
 def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
     with secure.client() as admin, secure.client() as other:
-        begin = other._transaction
+        begin = other.auth._transaction
 
         def begin_late(*fields):
             monkeypatch.undo()
@@ -265,7 +269,7 @@ def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
             admin.auth.create_token("twin")
             return begin(*fields)
 
-        monkeypatch.setattr(other, "_transaction", begin_late)
+        monkeypatch.setattr(other.auth, "_transaction", begin_late)
         other.auth.set_user("twin", ["writer"])
         (twin,) = (user for user in admin.auth.describe().users if user.name == "twin")
         assert (twin.roles, len(twin.tokens)) == (("writer",), 1)

@@ -445,9 +445,7 @@ with Statehouse() as client:
 """
 
 
-def test_a_program_killed_at_the_worst_crash_points_charges_everybody_once(
-    cluster, client, agent_id, tmp_path
-):
+def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, agent_id, tmp_path):
     bank = tmp_path / "bank"
     bank.touch()
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}

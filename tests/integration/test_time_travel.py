@@ -8,13 +8,13 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from statehouse.models import LabelChange
 from statehouse.testing import LocalCluster
 
 from statehouse import (
     Head,
     HistoryRewrittenError,
     InvalidRequestError,
-    LabelChange,
     LabelNotFoundError,
     PointOutOfRangeError,
     Statehouse,
