@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import msgspec
 from statehouse_server.core import feature_levels
-from statehouse_server.core.codec import Group
-from statehouse_server.core.model import Operation
 
 LEVEL = feature_levels.FEATURE_LEVEL + 1
 TWICE = 6
@@ -21,6 +19,8 @@ def _patch_engine() -> None:
 
     from statehouse_server.core import validation
     from statehouse_server.core.apply import actions, commits, engine
+    from statehouse_server.core.codec import Group
+    from statehouse_server.core.model import Operation
 
     class Writes(actions.Writes):
         def _add(self, index: int, operation: Operation) -> None:
