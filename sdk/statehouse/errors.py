@@ -303,7 +303,7 @@ class UpgradeNeededError(UnavailableError):
 
 
 class NotFoundError(StatehouseError):
-    """Something named in the call does not exist. (A missing key is no error: exists is False.)"""
+    """Something named in the call does not exist. A missing key is not an error."""
 
 
 class LabelNotFoundError(NotFoundError):

@@ -1,1 +1,1 @@
-"""Protobuf messages and gRPC services. scripts/generate_proto.py writes the `*_pb2` files."""
+"""Protobuf messages and gRPC services. scripts/tools/generate_proto.py writes the `*_pb2` files."""

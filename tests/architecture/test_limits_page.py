@@ -2,13 +2,13 @@
 
 import pytest
 
-from scripts import generate_docs
+from scripts.tools import generate_docs
 
 
 def test_limits_page_is_up_to_date():
     page = (generate_docs.ROOT / "docs" / "limits.md").read_text("utf-8")
     assert page == generate_docs.limits_page(generate_docs.LIMITS.read_text("utf-8")), (
-        "run scripts/generate_docs.py and commit docs/limits.md"
+        "run scripts/tools/generate_docs.py and commit docs/limits.md"
     )
 
 
@@ -39,5 +39,5 @@ def test_limit_without_a_docstring_is_rejected():
 
 
 def test_non_constant_limit_is_rejected():
-    with pytest.raises(SystemExit, match="no product"):
+    with pytest.raises(SystemExit, match="not a constant"):
         generate_docs.limits_page('KEYS_MAX: Final = read_it()\n"""Keys."""\n')

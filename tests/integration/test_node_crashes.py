@@ -71,6 +71,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.essential
 def test_waiting_client_commits_after_the_leader_dies(fresh_cluster: StartCluster) -> None:
     """G8. `scripts/bench.py` checks how long the failover takes."""
     cluster = fresh_cluster(nodes=3)

@@ -308,4 +308,4 @@ Histories.TestCase.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-TestHistories = pytest.mark.timeout(240)(Histories.TestCase)
+TestHistories = pytest.mark.essential(pytest.mark.timeout(240)(Histories.TestCase))

@@ -99,6 +99,7 @@ def test_nodes_stay_identical_under_retention():
     assert "history trimmed" in run.stdout
 
 
+@pytest.mark.essential
 def test_seed_is_deterministic_across_processes():
     seeds = ("--seeds", 3, "--start", 7, "--seconds", 5, "--verbose")
     first = simulate(*seeds)
@@ -107,6 +108,7 @@ def test_seed_is_deterministic_across_processes():
     assert traces(first) == traces(second)
 
 
+@pytest.mark.essential
 def test_run_reads_no_real_clock(monkeypatch):
     with monkeypatch.context() as patched:
         for clock in ("monotonic", "time", "time_ns", "perf_counter"):

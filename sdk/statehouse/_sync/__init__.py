@@ -1,2 +1,2 @@
-# Generated from _async/__init__.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/__init__.py by scripts/tools/generate_sync.py; do not edit.
 """The blocking client."""

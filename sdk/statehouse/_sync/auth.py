@@ -1,4 +1,4 @@
-# Generated from _async/auth.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/auth.py by scripts/tools/generate_sync.py; do not edit.
 """Access control: users, roles, tokens and certificate revocation."""
 
 from __future__ import annotations

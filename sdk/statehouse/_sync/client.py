@@ -1,4 +1,4 @@
-# Generated from _async/client.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/client.py by scripts/tools/generate_sync.py; do not edit.
 """The client, and the two views that wrap it: claims and point-in-time reads."""
 
 from __future__ import annotations

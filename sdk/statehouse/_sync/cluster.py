@@ -1,4 +1,4 @@
-# Generated from _async/cluster.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/cluster.py by scripts/tools/generate_sync.py; do not edit.
 """Cluster administration: node status, membership, leadership and backups."""
 
 from __future__ import annotations

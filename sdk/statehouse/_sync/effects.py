@@ -1,4 +1,4 @@
-# Generated from _async/effects.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/effects.py by scripts/tools/generate_sync.py; do not edit.
 """Runs an external action once, across crashes and concurrent callers.
 
 An attempt acquires the effect's lease, records its intent, runs the action and records the result.

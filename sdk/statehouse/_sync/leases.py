@@ -1,4 +1,4 @@
-# Generated from _async/leases.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/leases.py by scripts/tools/generate_sync.py; do not edit.
 """Leases: distributed locks that are renewed in the background."""
 
 from __future__ import annotations

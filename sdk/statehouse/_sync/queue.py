@@ -1,4 +1,4 @@
-# Generated from _async/queue.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/queue.py by scripts/tools/generate_sync.py; do not edit.
 """A task queue, built only on the public API: appends, leases and transactions."""
 
 from __future__ import annotations

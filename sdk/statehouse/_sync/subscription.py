@@ -1,4 +1,4 @@
-# Generated from _async/subscription.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/subscription.py by scripts/tools/generate_sync.py; do not edit.
 """The methods of a subscription that do I/O. Its state is in `SubscriptionReader`."""
 
 from __future__ import annotations

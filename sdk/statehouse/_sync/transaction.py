@@ -1,4 +1,4 @@
-# Generated from _async/transaction.py by scripts/generate_sync.py; do not edit.
+# Generated from _async/transaction.py by scripts/tools/generate_sync.py; do not edit.
 """The methods of a transaction that do I/O. Its state is in `BaseTransaction`."""
 
 from __future__ import annotations

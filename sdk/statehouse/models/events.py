@@ -325,8 +325,7 @@ class ReplayEvent:
     """Who the client had proven to be; empty: its node did not ask. `actor` is its own word."""
 
     def to_dict(self) -> dict[str, Any]:
-        """txn_id, commit_ts, committed_at, namespace, agent_id, metadata, hash, operations; the
-        user if there is one."""
+        """Return the event as a JSON-compatible dict. `user` is included only if it is set."""
         context = {"reads": self.reads, "ranges": self.ranges}
         return {
             **({"user": self.user} if self.user else {}),

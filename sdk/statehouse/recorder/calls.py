@@ -66,7 +66,7 @@ class Call:
 
     @property
     def kind(self) -> str:
-        """ "model", "tool", "clock" or "random"."""
+        """One of "model", "tool", "clock" or "random"."""
         kind: str = self.about["kind"]
         return kind
 

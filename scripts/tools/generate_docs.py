@@ -1,9 +1,7 @@
 #!/usr/bin/env python3
-"""Makes the reference pages of docs/ that restate what the code says: limits.md and metrics.md.
+"""Generate the limits and metrics reference pages from the server's source code.
 
-Run it after changing the server's core/limits.py or node/monitoring/metrics.py and commit
-what it writes; CI runs it with --check, which writes nothing and fails when a committed page
-differs.
+Run it after changing a limit or a metric, and commit the result.
 """
 
 from __future__ import annotations
@@ -15,13 +13,13 @@ from pathlib import Path
 
 from statehouse_server.node.monitoring.metrics import METRICS
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 LIMITS = ROOT / "statehouse" / "statehouse_server" / "core" / "limits.py"
 
 HEADER = """\
 # Limits
 
-Every limit of Statehouse, made from `core/limits.py` by `scripts/generate_docs.py`; edit
+Every limit of Statehouse, made from `core/limits.py` by `scripts/tools/generate_docs.py`; edit
 that file, not this page. A request that exceeds one is refused whole, with an error that names the
 limit, its value and what was sent; nothing of it is stored. The limits of streamed answers and of
 log entries refuse nothing: they say where the next message or entry starts.
@@ -32,7 +30,7 @@ log entries refuse nothing: they say where the next message or entry starts.
 
 
 def limits_page(source: str) -> str:
-    """docs/limits.md for the text of core/limits.py."""
+    """Render the limits page from the source of core/limits.py."""
     rows = [
         f"| `{name.lower()}` | {in_words(name, value)} | {meaning} |"
         for name, value, meaning in declared_limits(source)
@@ -41,7 +39,7 @@ def limits_page(source: str) -> str:
 
 
 def declared_limits(source: str) -> list[tuple[str, int, str]]:
-    """Name, value and docstring of each constant, in the order of the file."""
+    """Return the name, value and docstring of each constant, in source order."""
     body = ast.parse(source).body
     return [
         (statement.target.id, _product(statement.value), _docstring(statement.target.id, after))
@@ -56,18 +54,20 @@ def _product(node: ast.expr | None) -> int:
             return value
         case ast.BinOp(left=left, op=ast.Mult(), right=right):
             return _product(left) * _product(right)
-    raise SystemExit(f"core/limits.py: {ast.unparse(node) if node else 'nothing'} is no product")
+    raise SystemExit(
+        f"core/limits.py: {ast.unparse(node) if node else 'nothing'} is not a constant"
+    )
 
 
 def _docstring(name: str, statement: ast.stmt | None) -> str:
     match statement:
         case ast.Expr(value=ast.Constant(value=str(text))):
             return " ".join(text.split())
-    raise SystemExit(f"core/limits.py: {name} needs a docstring that tells its unit")
+    raise SystemExit(f"core/limits.py: {name} needs a docstring that states its unit")
 
 
 def in_words(name: str, value: int) -> str:
-    """The figure with its thousands set apart and, for bytes and times, in the larger unit."""
+    """Format a value with thousands separators and, for sizes and durations, a larger unit."""
     if "_BYTES" in name:
         units = [(1024**3, "GiB"), (1024**2, "MiB"), (1024, "KiB")]
     elif "_US" in name:
@@ -89,7 +89,7 @@ a token or a certificate](operations.md#what-to-watch). No label holds a namespa
 or a run. Counters and histograms begin anew when a node starts. [What to
 watch](operations.md#what-to-watch) has the alert rules and the dashboard.
 
-This page is made from `node/monitoring/metrics.py` by `scripts/generate_docs.py`: edit
+This page is made from `node/monitoring/metrics.py` by `scripts/tools/generate_docs.py`: edit
 that file.
 
 | metric | kind | labels | meaning |
@@ -98,7 +98,7 @@ that file.
 
 
 def metrics_page() -> str:
-    """docs/metrics.md."""
+    """Render the metrics page."""
     rows = [
         f"| `{metric.name}` | {metric.kind} | "
         f"{', '.join([f'`{label}`' for label in metric.labels])} | {metric.text} |"
@@ -108,7 +108,7 @@ def metrics_page() -> str:
 
 
 def pages() -> dict[Path, str]:
-    """Each generated page and what it must hold."""
+    """Return the path and expected content of each generated page."""
     docs = ROOT / "docs"
     return {
         docs / "limits.md": limits_page(LIMITS.read_text("utf-8")),
@@ -118,21 +118,21 @@ def pages() -> dict[Path, str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="write nothing; exit 1 on drift")
+    parser.add_argument("--check", action="store_true", help="write nothing; exit 1 if outdated")
     check = parser.parse_args().check
-    drifted = {
+    outdated = {
         path: text
         for path, text in pages().items()
         if not path.exists() or path.read_text("utf-8") != text
     }
-    for path, text in drifted.items():
+    for path, text in outdated.items():
         name = path.relative_to(ROOT)
         if check:
-            print(f"{name} is not what the code says: run scripts/generate_docs.py and commit it")
+            print(f"{name} is out of date: run scripts/tools/generate_docs.py")
         else:
             path.write_text(text, "utf-8")
             print(f"wrote {name}")
-    return 1 if check and drifted else 0
+    return 1 if check and outdated else 0
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from scripts.environment import install_tool, use_project_environment  # noqa: E402
@@ -53,7 +53,7 @@ def main() -> int:
     ]
     for path in outdated:
         if check:
-            print(f"sdk/{path} is out of date: run scripts/generate_proto.py")
+            print(f"sdk/{path} is out of date: run scripts/tools/generate_proto.py")
         else:
             (OUTPUT / path).write_bytes(generated[path])
             print(f"wrote sdk/{path}")
