@@ -1,4 +1,9 @@
-"""A data directory and a backup written by commit 868b382c stay readable and usable."""
+"""A data directory and a backup written by commit 868b382c stay readable and usable.
+
+tests/data/level-5 was made by running `write_first_day` and `write_second_day` of level_5_data.py
+against a node of that commit, taking a backup, and killing the node so that a log tail remains.
+The generator, tests/compat/make_level_5_data.py, is in the git history.
+"""
 
 from __future__ import annotations
 

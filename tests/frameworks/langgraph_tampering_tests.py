@@ -22,13 +22,13 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.testing import LocalCluster
 from statehouse_server.core import codec
 from statehouse_server.core.keys import (
-    PLACE_BYTES,
+    SUFFIX_BYTES,
     Table,
     agent_key,
+    decode_record_suffix,
     latest_key,
     names,
     record_key,
-    record_place,
     u64,
 )
 from statehouse_server.storage.database import Database
@@ -69,7 +69,7 @@ class Rows:
         """The versions of the keys that begin so, the oldest first: (place, key, row)."""
         inside = self.agent + prefix.encode()
         found = [
-            (record_place(key), key, row)
+            (decode_record_suffix(key), key, row)
             for key, row in self.database.forward(Table.RECORDS, inside, inside)
         ]
         return sorted(found)
@@ -80,15 +80,15 @@ class Rows:
             [(Table.RECORDS, *one) for one in puts], [(Table.RECORDS, one) for one in deletes]
         )
         listed, unlisted = [], []
-        for key in {one[:-PLACE_BYTES] for one in (*dict(puts), *deletes)}:
+        for key in {one[:-SUFFIX_BYTES] for one in (*dict(puts), *deletes)}:
             newest = self.database.first(Table.RECORDS, key)
-            if newest is None or newest[0][:-PLACE_BYTES] != key:
+            if newest is None or newest[0][:-SUFFIX_BYTES] != key:
                 unlisted += [(Table.LATEST, key), (Table.LIVE, key)]
                 continue
-            commit_ts, number = record_place(newest[0])
+            commit_ts, number = decode_record_suffix(newest[0])
             latest = codec.encode_latest(number, commit_ts, *codec.decode_record_header(newest[1]))
             listed += [(Table.LATEST, key, latest), (Table.LIVE, key, b"")]
-        for commit_ts in {record_place(one)[0] for one in deletes}:
+        for commit_ts in {decode_record_suffix(one)[0] for one in deletes}:
             unlisted.append((Table.AGENT_EVENTS, self.agent + u64(commit_ts)))
         self.database.write(listed, unlisted)
 
@@ -174,7 +174,7 @@ class Thread(MemoryAdapter):
                 Record(
                     seq=number,
                     fields={
-                        "id": names(checkpoint[1][:-PLACE_BYTES])[-1].rpartition("/")[2],
+                        "id": names(checkpoint[1][:-SUFFIX_BYTES])[-1].rpartition("/")[2],
                         "thread": thread,
                         "value": state[2][codec.RECORD_HEADER_BYTES :].hex(),
                         "about": checkpoint[2].hex(),

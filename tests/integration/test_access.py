@@ -359,7 +359,7 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
     assert "no user 'carl'" in statehousectl("token", "create", "carl", code=1).err
     statehousectl("role", "set", "spy", "--allow", "read", "--scope", "default/bob")
     statehousectl("user", "set", "carl", "--role", "spy")
-    assert "is that of carl" in statehousectl("role", "delete", "spy", code=1).err
+    assert "is assigned to carl" in statehousectl("role", "delete", "spy", code=1).err
     statehousectl("user", "set", "carl", "--role", "reader")
     statehousectl("role", "delete", "spy")
     statehousectl("token", "create", "carl", "--expires", "1h")

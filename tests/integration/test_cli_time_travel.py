@@ -295,7 +295,7 @@ def test_verify_names_the_tampered_node_and_event(fresh_cluster, agent_id):
         result = ctl("verify", *scope)
         assert result.returncode == 1
         assert result.stderr.startswith("n2 at ")
-        assert "commit_ts 4: the value of version 1 of key 'k3' has another hash" in result.stderr
+        assert "commit_ts 4: the value of version 1 of key 'k3' has the wrong hash" in result.stderr
     report = json.loads(ctl("verify", "-o", "json").stdout)
     assert [(node["name"], node["bad_commit_ts"]) for node in report["nodes"]] == [
         ("n1", None),

@@ -111,7 +111,7 @@ def test_holder_is_notified_when_its_lease_is_revoked(client):
     lease.acquire()
     client.revoke_lease("a", "lock")
     eventually(lambda: lease._lost is not None)
-    with pytest.raises(LeaseLostError, match="nobody holds it now"):
+    with pytest.raises(LeaseLostError, match="it is free now"):
         lease.check()
     with pytest.raises(LeaseLostError):
         lease.release()

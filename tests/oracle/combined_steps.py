@@ -212,7 +212,7 @@ class Steps:
         check("versions", tuple(tx.versions), expected.versions)
         results = [True if op.action == Action.CREATE else None for op in operations]
         for result in expected.results:
-            results[result.place] = False if result.skipped else result.key or result.number
+            results[result.index] = False if result.skipped else result.key or result.number
         check("results", list(tx.results), results)
         self.counts["transaction"] += 1
 

@@ -43,7 +43,7 @@ def outcomes(model, made):
 
 def same_request(made, again, results):
     """Whether a retry is one; of what was skipped only the names were kept."""
-    skipped = {one.place for one in results if one.skipped}
+    skipped = {one.index for one in results if one.skipped}
 
     def kept(transaction):
         operations = [

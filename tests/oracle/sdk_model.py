@@ -61,7 +61,7 @@ class SdkModel(Model):
         return refusal(self, transaction(*operations, sequence=1))
 
     def _track_ttls(self, operations, committed):
-        results = {result.place: result for result in committed.results}
+        results = {result.index: result for result in committed.results}
         for place, operation in enumerate(operations):
             result = results.get(place)
             if not (result and result.skipped):

@@ -167,7 +167,7 @@ class SimulatedExpiry:
         if values and not clock_fault(engine.name, voters, engine.clocks_ahead_s()):
             endings += values
         if endings:
-            command = codec.encode_submission(Submission(0, 0, b"", endings=tuple(endings)))
+            command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(endings)))
             engine.propose_all([(command, self)])
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
@@ -208,8 +208,8 @@ class LeaseChecker:
                 self._renewed_s[operation.agent_id, operation.key] = now_s
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
-        ended = {action.place for action in event.actions if action.action == Action.EXPIRE}
-        ttls_us = {action.place: action.ttl_us for action in event.actions}
+        ended = {action.index for action in event.actions if action.action == Action.EXPIRE}
+        ttls_us = {action.index: action.ttl_us for action in event.actions}
         fenced = set()
         for required in event.preconditions:
             if required.expectation == Expectation.HELD:

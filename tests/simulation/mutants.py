@@ -304,8 +304,8 @@ _ALL += (
     _mutant(
         "lease renewal ignored",
         apply_engine.Engine,
-        "_is_over",
-        "if lease is None or lease.renewed_at != ending.number:",
+        "_try_expire",
+        "if lease is None or lease.renewed_at != expiration.number:",
         "if lease is None:",
     ),
     _mutant(

@@ -21,7 +21,7 @@ DAEMON: Final = (sys.executable, "-P", "-m", "statehouse_server.daemon", "--disk
 PEER_PORT_OFFSET: Final = 1000
 PORTS_PER_SHARE: Final = 10
 # Below the range from which the kernel takes the ports of outgoing connections, and so that ports
-# for peers end before 28,771: the node in tests/data/0.1.0 is looked for there.
+# for peers end before 28,771: the node in tests/data/level-5 listens there.
 FREE_PORTS = range(20_000, 27_700, PORTS_PER_SHARE)
 
 

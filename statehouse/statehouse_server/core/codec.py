@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from hashlib import blake2b, sha256
 from itertools import count
 from struct import Struct as Packed
-from typing import TYPE_CHECKING
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from statehouse_server.core.feature_levels import FEATURE_LEVEL, outdated
+from statehouse_server.core.feature_levels import FEATURE_LEVEL, LEVEL_MIN, TOO_OLD, outdated
 from statehouse_server.core.model import EventBody, Origin, Rejected, Submission, Transaction
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any, Final
-
 
 HASH_BYTES = 32
 GENESIS = bytes(HASH_BYTES)
-"""The hash before the first event."""
+"""The previous hash of the first event."""
 
 SEED_BYTES = 32
 SALT_BYTES = 16
@@ -28,20 +24,21 @@ _FINGERPRINT_BYTES = 16
 
 
 def fingerprint(transaction: bytes) -> bytes:
-    """Hashes a transaction to 16 bytes: retries of one op id must have the same."""
+    """Hashes a transaction to 16 bytes; every retry of an op id must match."""
     return sha256(transaction).digest()[:_FINGERPRINT_BYTES]
 
 
 def value_digest(value: bytes) -> bytes:
-    """Hashes a value behind its salt; an event holds this hash, not the value."""
+    """Hashes salt + value. An event contains this digest, not the value."""
     return sha256(value).digest()
 
 
 def event_hash(previous: bytes, body: bytes) -> bytes:
     """Hashes an event together with the hash of the previous one.
 
-    From feature level 2 on the body counts by its own hash. So 32 bytes prove an event that a
-    reader may not see, or that is no longer kept.
+    The body is hashed separately first, so 32 bytes can stand in for an event that was trimmed or
+    that a reader may not see. Events of feature level 1 are no longer written, but a converted
+    history still contains them; their body is hashed directly.
     """
     if not body.startswith(_EVENT_FORMAT_1):
         body = sha256(body).digest()
@@ -53,31 +50,29 @@ _GROUP_FORMAT_1, _GROUP_FORMAT = b"\x01", b"\x02"
 _EVENT_FORMAT_1: Final = b"\x01"
 _EVENT_FORMAT: Final = b"\x02"
 _EVENT_FORMATS: Final = (_EVENT_FORMAT, _EVENT_FORMAT_1)
-_EVENT_FIELDS_1: Final = 8
-"""The fields of an `EventBody` that events of feature level 1 have."""
 
 
 class CodecError(Exception):
-    """Bytes that cannot be decoded; the text says which and why."""
+    """Bytes cannot be decoded."""
 
 
 class Group(Struct, frozen=True, array_like=True, gc=False):
-    """One log entry: the leader's clock and the encoded submissions that share the entry."""
+    """One log entry: the leader's timestamp and a batch of encoded submissions."""
 
     committed_at_us: int
     submissions: tuple[bytes, ...]
     level: int = 1
-    """The feature level that the cluster has from this entry on."""
+    """The cluster's feature level from this entry on."""
     seed: bytes = b""
-    """Random; the salts of the entry's values come from it."""
+    """Random bytes from which the salts of the entry's values are derived."""
     erases: bool = False
-    """Whether the entry does a step of the erasures under way."""
+    """Whether the entry runs a step of the pending erasures."""
     trims: bool = False
-    """Whether the entry trims a part of what the rules of retention do not keep."""
+    """Whether the entry runs a step of retention trimming."""
 
     @property
     def is_alone(self) -> bool:
-        """Whether the entry shares no apply with others."""
+        """Whether the entry must be applied in a batch of its own."""
         return self.erases or self.trims
 
 
@@ -88,27 +83,27 @@ class Head(Struct, frozen=True, array_like=True, gc=False):
     committed_at_us: int = 0
     chain_hash: bytes = GENESIS
     sessions_floor: int = 0
-    """Clients without a session that started before this commit_ts are refused."""
+    """Clients without a session that started before this commit_ts are rejected."""
     receipts_from: int = 0
-    """The log index from which on there may be groups of receipts."""
+    """The lowest log index that may still have a receipt group."""
     level: int = 1
     """The feature level: the rules by which entries are applied."""
     claims: int = 0
-    """The number of agents that somebody has claimed."""
+    """The number of claimed agents."""
     removals: int = 0
-    """The number of agents that were removed."""
+    """The number of agent removals so far."""
     version: int = 0
     """The highest version that any key has."""
     erasures: int = 0
-    """The number of erasures under way."""
+    """The number of erasures in progress."""
     erased: tuple[int, int] = (0, 0)
-    """The last erasure that was completed: its commit_ts, and the log index that did it."""
+    """The last completed erasure: its commit_ts, and the log index at which it completed."""
     rules: int = 0
-    """The number of rules of retention."""
+    """The number of retention rules."""
     trimmed: int = 0
     """Up to this commit_ts, events or values may be trimmed."""
     access: tuple[int, int, int] = (0, 0, 0)
-    """The last change of users or roles; the admins; those with a token that lasts."""
+    """The commit_ts of the last access change, and the number of admins and of permanent admins."""
 
 
 class State(Struct, frozen=True, array_like=True, gc=False):
@@ -125,21 +120,21 @@ Latest = tuple[int, int, int, int]
 
 
 RejectedReceipt = tuple[bytes, Rejected]
-"""The fingerprint of a refused transaction, and its answer."""
+"""The fingerprint of a rejected transaction, and the rejection."""
 
 Receipt = int | RejectedReceipt
-"""The outcome of an op id: its commit_ts, or the refusal."""
+"""The outcome of an op id: its commit_ts, or the rejection."""
 
 
 class Receipts(Struct, frozen=True, array_like=True, gc=False):
     """The receipts of one client from one log entry, by sequence."""
 
     committed: dict[int, int]
-    """The commit_ts; the event has the rest of the answer."""
-    refused: dict[int, RejectedReceipt]
+    """The commit_ts; the rest of the result is rebuilt from the event."""
+    rejected: dict[int, RejectedReceipt]
 
     def get(self, sequence: int) -> Receipt | None:
-        return self.committed.get(sequence) or self.refused.get(sequence)
+        return self.committed.get(sequence) or self.rejected.get(sequence)
 
 
 GroupAge = tuple[int, int]
@@ -151,14 +146,14 @@ GroupClients = dict[bytes, int]
 
 
 class Session(Struct, array_like=True, gc=False):
-    """The state kept for a client; sessions.py explains it."""
+    """The deduplication state of one client; see apply/sessions.py."""
 
     acknowledged: int
-    """The client will not ask again about sequences up to this one."""
+    """The client will not retry sequences up to this one."""
     expired: int
     """The highest sequence whose receipt has expired."""
     highest: int
-    """The highest sequence ever answered."""
+    """The highest sequence that has an outcome."""
     last_index: int
     """The log index of the client's newest receipt."""
 
@@ -173,15 +168,15 @@ _decode_group_clients = msgspec.msgpack.Decoder(GroupClients).decode
 _decode_session = msgspec.msgpack.Decoder(Session).decode
 _decode_state = msgspec.msgpack.Decoder(State).decode
 
-# What msgspec raises for malformed bytes, and what Python adds for text and nesting.
+# msgspec's errors for malformed bytes, plus Python's for invalid text and deep nesting.
 _MALFORMED = (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError, ValueError)
 
 
-def decoded(decode: Any, data: bytes, what: str) -> Any:
+def decoded(decode: Any, data: bytes, subject: str) -> Any:
     try:
         return decode(data)
     except _MALFORMED as error:
-        raise CodecError(f"malformed {what}: {error}") from None
+        raise CodecError(f"malformed {subject}: {error}") from None
 
 
 def encode_transaction(transaction: Transaction) -> bytes:
@@ -190,7 +185,7 @@ def encode_transaction(transaction: Transaction) -> bytes:
 
 
 def decode_transaction(data: bytes) -> Transaction:
-    # Inlined `decoded`, as below: each commit passes here.
+    # `decoded` is inlined here and below, because this runs for every commit.
     try:
         return _decode_transaction(data)
     except _MALFORMED as error:
@@ -218,24 +213,26 @@ def encode_group(group: Group) -> bytes:
 
 
 def decode_group(payload: bytes) -> Group:
-    form = payload[:1]
-    if form not in (_GROUP_FORMAT_1, _GROUP_FORMAT):
+    header = payload[:1]
+    if header == _GROUP_FORMAT_1:
+        raise CodecError(f"log entry of feature level 1: {TOO_OLD}")
+    if header != _GROUP_FORMAT:
         raise CodecError(
-            f"log entry of unknown format {form.hex() or 'none'}; this program knows 01 and 02 "
-            "only: run the version that wrote it"
+            f"log entry of unknown format {header.hex() or 'none'}; this release supports only "
+            "02: run the version that wrote it"
         )
     group: Group = decoded(_decode_group, payload[1:], "group")
     if group.committed_at_us < 0:
         raise CodecError(f"malformed group: committed_at is {group.committed_at_us}")
     if group.level > FEATURE_LEVEL:
         raise CodecError(outdated(group.level))
-    if (form == _GROUP_FORMAT_1) != (group.level == 1) or len(group.seed) not in (0, SEED_BYTES):
+    if group.level < LEVEL_MIN or len(group.seed) != SEED_BYTES:
         raise CodecError(f"malformed group: level {group.level}, {len(group.seed)} bytes of seed")
     return group
 
 
 def salts(seed: bytes) -> Iterator[bytes]:
-    """Yields the salts of an entry's values; without the seed nobody can tell them."""
+    """Yields the salts of an entry's values; they are unpredictable without the seed."""
     for number in count():
         block = blake2b(number.to_bytes(8, "big"), key=seed).digest()
         yield block[:16]
@@ -244,17 +241,15 @@ def salts(seed: bytes) -> Iterator[bytes]:
         yield block[48:]
 
 
-def encode_event_fields(fields: tuple[object, ...], level: int) -> bytes:
-    """Encodes an event as the bytes that its hash covers; fields: those of its `EventBody`."""
-    if level == 1:
-        return _EVENT_FORMAT_1 + _encode(fields[:_EVENT_FIELDS_1])
+def encode_event_fields(fields: tuple[object, ...]) -> bytes:
+    """Encodes the fields of an `EventBody` as the bytes that its hash covers."""
     return _EVENT_FORMAT + _encode(fields)
 
 
 def decode_event(row: bytes) -> EventBody:
     """Decodes an event row: its hash, then its canonical bytes."""
     if row[HASH_BYTES : HASH_BYTES + 1] not in _EVENT_FORMATS:
-        raise CodecError("event row of unknown format; this program knows 01 and 02 only")
+        raise CodecError("event row of unknown format; this release supports only 01 and 02")
     # Inlined `decoded`: replays spend most of their time here.
     try:
         return _decode_event(row[HASH_BYTES + 1 :])
@@ -279,37 +274,38 @@ RECORD_HEADER_BYTES: Final = _RECORD.size
 _SALTED: Final = 0x80
 _ERASED: Final = 0x40
 ERASED: Final = b"erased"
-"""Stands for an erased value. Compare with `is`: others may write the same bytes."""
+"""Sentinel for an erased value. Compare with `is`: a client may store the same bytes."""
 TRIMMED: Final = 0x20
-"""The kind of a trimmed version, which may stand for later ones, too."""
+"""The kind of a trimmed version; one such row may also cover later versions."""
 TRIMMED_VALUE: Final = b"trimmed"
-"""Stands for a trimmed value, as `ERASED` does for an erased one."""
+"""Sentinel for a trimmed value, like `ERASED`."""
 
 
 class _Omitted(bytes):
-    """Has its own identity, which `b""` has not."""
+    """A distinct type, because all empty `bytes` are the same object."""
 
 
 OMITTED: Final = _Omitted()
-"""Stands for a value that was not read. Compare with `is`: a stored value may be empty, too."""
+"""Sentinel for a value that was not read. Compare with `is`: a stored value may be empty."""
 
 
 def encode_record_header(kind: int, committed_at_us: int, *, salted: bool) -> bytes:
-    """Encodes the start of a record row; the salt follows if there is one, then the value.
+    """Encodes the header of a record row, which is followed by the salt and the value.
 
-    Deletes have neither. The digest in the event covers all that follows.
+    Tombstones have neither, and values of feature level 1 have no salt. The digest in the event
+    covers everything after the header.
     """
     return _RECORD.pack(kind | _SALTED if salted and kind else kind, committed_at_us)
 
 
-_KINDS: Final = (b"\x00", b"\x01", b"\x02"), (b"\x00", b"\x81", b"\x82")
-"""The first byte of a record row by kind, without and with a salt."""
+_KINDS: Final = (b"\x00", b"\x81", b"\x82")
+"""The first byte of a new record row, by kind."""
 
 
-def encode_record_headers(committed_at_us: int, *, salted: bool) -> tuple[bytes, ...]:
-    """Encodes the start of a record row for each kind."""
+def encode_record_headers(committed_at_us: int) -> tuple[bytes, ...]:
+    """Encodes the header of a new record row for each kind."""
     time_us = committed_at_us.to_bytes(8, "big")
-    return tuple([kind + time_us for kind in _KINDS[salted]])
+    return tuple([kind + time_us for kind in _KINDS])
 
 
 def decode_record_header(row: bytes) -> tuple[int, int]:
@@ -323,7 +319,7 @@ def decode_record_header(row: bytes) -> tuple[int, int]:
 
 
 def erased_record(row: bytes) -> bytes:
-    """Returns what stays of a record row when its value is erased: header and digest."""
+    """Returns the row that replaces an erased record: its header and digest."""
     header = bytes([row[0] | _ERASED]) + row[1:RECORD_HEADER_BYTES]
     return header + value_digest(row[RECORD_HEADER_BYTES:])
 
@@ -334,21 +330,21 @@ def is_erased(row: bytes) -> bool:
 
 
 def record_summary(row: bytes) -> bytes:
-    """Returns a record's header and digest, as an event tells them, also without its value."""
+    """Returns a record's header and digest, to compare with its event, even if it was erased."""
     if row[0] & (_ERASED | TRIMMED):
         return bytes([row[0] & ~(_ERASED | TRIMMED)]) + row[1:]
     return row[:RECORD_HEADER_BYTES] + value_digest(row[RECORD_HEADER_BYTES:])
 
 
 def record_value(row: bytes) -> bytes:
-    """Returns the value of a record row; `ERASED` or `TRIMMED_VALUE` itself if it has none left."""
+    """Returns the value of a record row, or the sentinel `ERASED` or `TRIMMED_VALUE`."""
     if row[0] & (_ERASED | TRIMMED):
         return ERASED if row[0] & _ERASED else TRIMMED_VALUE
     return row[_VALUE_AT:] if row[0] & _SALTED else row[RECORD_HEADER_BYTES:]
 
 
 def record_salt(row: bytes) -> bytes:
-    """Returns the salt of a record row; empty if it has none left."""
+    """Returns the salt of a record row; empty if it has none."""
     flags = row[0] & (_SALTED | _ERASED | TRIMMED)
     return row[RECORD_HEADER_BYTES:_VALUE_AT] if flags == _SALTED else b""
 
@@ -369,7 +365,7 @@ _GROUP_AGE = Packed(">QQ")
 
 
 def encode_receipt_group(age: GroupAge, clients: GroupClients) -> bytes:
-    """Encodes a group's row; the age comes first, to be read without the clients."""
+    """Encodes a receipt group; the age comes first so that it can be decoded on its own."""
     return _GROUP_AGE.pack(*age) + _encode(clients)
 
 
@@ -401,5 +397,5 @@ def encode_state(state: State) -> bytes:
 def decode_state(row: bytes) -> State:
     state: State = decoded(_decode_state, row, "state row")
     if len(state.head.chain_hash) != HASH_BYTES:
-        raise CodecError("malformed state row: its chain hash has a wrong length")
+        raise CodecError("malformed state row: its chain hash has the wrong length")
     return state

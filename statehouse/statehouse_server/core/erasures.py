@@ -1,29 +1,35 @@
-"""Decides which versions an erasure covers.
+"""Tracks erasures, and decides which versions they cover.
 
 An erasure destroys the versions that its agent stores. It cannot destroy those that a fork only
 inherits, because the ancestor still needs them. They are masked instead: every read through that
-fork treats them as erased. Masks are not stored; they follow from the erasure marks of the forks
+fork treats them as erased. Masks are not stored; they follow from the erasure records of the forks
 between the reader and the ancestor. See docs/decisions/0035.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from msgspec import Struct, msgpack
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.keys import Table, record_key, record_place, terminated
+from statehouse_server.core.codec import Latest
+from statehouse_server.core.keys import (
+    Table,
+    decode_record_suffix,
+    number_of,
+    record_key,
+    terminated,
+    u64,
+)
 from statehouse_server.core.model import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse_server.core.codec import Latest
-    from statehouse_server.core.view import StoredRows
+from statehouse_server.core.view import Put, StoredRows
 
 LATEST_COMMIT_TS = 2**64 - 1
 """Later than any commit."""
 _ERASURE = terminated(system_records.ERASED)
-_MARK = system_records.PREFIX.encode()
+_SYSTEM_PREFIX = system_records.PREFIX.encode()
 _TOMBSTONE = Kind.TOMBSTONE.value
 
 
@@ -43,20 +49,20 @@ def erasures_of(
     """Yields an agent's erasures with after < commit_ts <= last, the newest first."""
     key = agent + _ERASURE
     start = record_key(key, last)
-    while (found := rows.first(Table.RECORDS, start)) is not None and found[0].startswith(key):
-        commit_ts, _ = record_place(found[0])
+    while (row := rows.first(Table.RECORDS, start)) is not None and row[0].startswith(key):
+        commit_ts, _ = decode_record_suffix(row[0])
         if commit_ts <= after:
             return
-        erasure = system_records.erasure_of(codec.record_value(found[1]))
+        erasure = system_records.erasure_of(codec.record_value(row[1]))
         yield StoredErasure(commit_ts, erasure.before or commit_ts, erasure.stored_prefix)
-        start = found[0] + b"\x00"
+        start = row[0] + b"\x00"
 
 
 class Mask:
     """The versions of an ancestor that a fork may no longer read."""
 
     def __init__(self, before: dict[bytes, int]) -> None:
-        """before: for each prefix of encoded names, the first commit_ts that is not masked."""
+        """`before` maps each encoded key prefix to the first commit_ts that is not masked."""
         self._before = before
         self._lengths = {len(prefix) for prefix in before}
 
@@ -71,13 +77,13 @@ class Mask:
         return Mask(before)
 
     def covers(self, name: bytes, commit_ts: int) -> bool:
-        """Whether a version of `commit_ts` is masked. name: encoded, without the agent."""
-        if name.startswith(_MARK):
+        """Whether the version at `commit_ts` of a key (encoded, without the agent) is masked."""
+        if name.startswith(_SYSTEM_PREFIX):
             return False
         return any(commit_ts < self._before.get(name[:length], 0) for length in self._lengths)
 
     def erased(self, name: bytes, latest: Latest) -> tuple[Latest, bytes] | None:
-        """Returns the version and record row that replace a masked value; None: it is not one."""
+        """Returns the version and record row that replace a masked value; None if not masked."""
         version, commit_ts, kind, committed_at_us = latest
         if kind in (_TOMBSTONE, codec.TRIMMED) or not self.covers(name, commit_ts):
             return None
@@ -86,3 +92,63 @@ class Mask:
 
 
 NO_MASK = Mask({})
+
+
+# -- Progress
+
+DONE: Final = b"\xff"
+"""No agent key starts with this byte."""
+
+
+class Job(Struct, frozen=True, array_like=True, gc=False):
+    """An erasure in progress, stored under its agent's key."""
+
+    commit_ts: int
+    """The commit_ts of its event."""
+    committed_at_us: int
+    before: int
+    """Only versions of earlier commits are erased."""
+    prefix: bytes
+    """The prefix of the keys to erase, encoded as in row keys."""
+    depth: int = 0
+    """0: the agent's own records; n: the keys inherited from its nth ancestor."""
+    start: bytes = b""
+    """The row key at which to resume; empty for the first row at this depth."""
+
+
+encode_job = msgpack.Encoder().encode
+decode_job = msgpack.Decoder(Job).decode
+
+
+def new_job(
+    agent: bytes, erasure: system_records.Erasure, commit_ts: int, committed_at_us: int
+) -> Put:
+    """Returns the row that starts an erasure."""
+    before = erasure.before or commit_ts
+    job = Job(commit_ts, committed_at_us, before, erasure.stored_prefix)
+    return Table.ERASURES, agent, encode_job(job)
+
+
+def done_key(commit_ts: int) -> bytes:
+    """Returns the key of the row that records a completed erasure; its value is the agent's key."""
+    return DONE + u64(commit_ts)
+
+
+def erased_between(rows: StoredRows, after: int, through: int) -> dict[bytes, int]:
+    """Returns each agent's last erasure with after < commit_ts <= through, by agent key."""
+    erased, start, end = {}, done_key(after + 1), done_key(through)
+    while (row := rows.first(Table.ERASURES, start)) is not None and row[0] <= end:
+        erased[row[1]] = number_of(row[0])
+        start = row[0] + b"\x00"
+    return erased
+
+
+def completed_erasures(rows: StoredRows, agent: bytes, after: int) -> Iterator[StoredErasure]:
+    """Yields the completed erasures of an agent that were committed after `after`.
+
+    An erasure in progress is excluded because it must still find the keys to delete. It completes
+    in a batch of its own, so the result does not depend on how log entries are batched.
+    """
+    job = rows.get(Table.ERASURES, agent)
+    last = LATEST_COMMIT_TS if job is None else decode_job(job).commit_ts - 1
+    return erasures_of(rows, agent, after, last)

@@ -1,4 +1,4 @@
-"""Defines how a node refuses requests: one exception with a reason and details for the caller.
+"""Request errors: one exception with a reason and details for the caller.
 
 rpc/wire/status_codes.py maps each reason to a gRPC code.
 """
@@ -10,7 +10,7 @@ from enum import IntEnum
 
 
 class Reason(IntEnum):
-    """Why a request was refused; the numbers are those of statehouse.v2.Reason on the wire."""
+    """Why a request failed; the numbers are those of statehouse.v2.Reason on the wire."""
 
     INVALID_ARGUMENT = 1
     TOO_LARGE = 2
@@ -59,10 +59,7 @@ class LeaderHint:
 
 @dataclass(frozen=True, slots=True)
 class LimitExceeded:
-    """A limit of core/limits.py by its name in lower case, its value, and the value sent.
-
-    Or a quota of a role, and what its user has used.
-    """
+    """An exceeded limit or quota; a limit is named as in core/limits.py, in lower case."""
 
     name: str
     maximum: int
@@ -71,7 +68,7 @@ class LimitExceeded:
 
 @dataclass(frozen=True, slots=True)
 class Denied:
-    """Who may not do what with what, such as ada, write, default/agent."""
+    """A denied permission, for example: ada, write, default/agent."""
 
     user: str
     verb: str
@@ -79,7 +76,7 @@ class Denied:
 
 
 class RequestError(Exception):
-    """A refused request; `message` says what happened, to what, and what to do next."""
+    """A failed request; `message` says what happened and what to do next."""
 
     def __init__(
         self,
@@ -99,14 +96,13 @@ class RequestError(Exception):
         self.leader = leader
         self.limit = limit
         self.conflicts = conflicts
-        """Of `core.model.Conflict`, for the reason CONFLICT."""
+        """For CONFLICT: the `core.model.Conflict`s."""
         self.earliest = earliest
-        """For TRIMMED: the first commit_ts from which on nothing is missing. For REWRITTEN: the
-        commit that is not as it was."""
+        """For TRIMMED: where complete history starts. For REWRITTEN: the altered commit."""
         self.denied = denied
         self.retry_after_ms = retry_after_ms
-        """For OVERLOADED: when to try again, if that is known."""
+        """For OVERLOADED: when to retry, if known."""
 
 
 class InvariantViolation(Exception):
-    """A broken invariant; the node must stop before it answers anything."""
+    """A broken invariant; the node must stop without serving another request."""

@@ -1,4 +1,4 @@
-"""Encodes the lives of agents: from a first write, or a fork, to a removal."""
+"""Encodes agent generations. Removing an agent and reusing its name starts a new one."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ _decode_agent = msgspec.msgpack.Decoder(tuple[int, str | None, int, int, int]).d
 
 
 class AgentGeneration(NamedTuple):
-    """One life of an agent: from its first write to its removal."""
+    """One generation of an agent: from its first write or fork to its removal."""
 
     first_commit_ts: int
-    """0: it has not begun again since the removal."""
+    """0 if the agent was removed and its name has not been reused."""
     parent_id: str | None = None
-    """Of a fork."""
+    """Set for a fork."""
     point: int = 0
-    """The commit_ts of the parent's state that the fork begins with."""
+    """The fork point: the commit_ts of the parent's state that the fork starts from."""
     removed_at: int = 0
-    """The commit_ts that ended the life before; 0: this is the first."""
+    """The commit_ts that ended the previous generation; 0 for the first."""
     version: int = 0
-    """The number from which versions go on; above all that the lives before had."""
+    """Key versions continue from here, above those of all earlier generations."""
 
 
 _FORK = Packed(">QQ")
-_LATER_LIFE = b"\xff"
+_LATER_GENERATION = b"\xff"
 
 
-def encode_agent(facts: AgentGeneration) -> bytes:
-    if facts.removed_at:
-        return _LATER_LIFE + _encode(facts)
-    if facts.parent_id is None:
-        return facts.first_commit_ts.to_bytes(8, "big")
-    return _FORK.pack(facts.first_commit_ts, facts.point) + facts.parent_id.encode()
+def encode_agent(generation: AgentGeneration) -> bytes:
+    if generation.removed_at:
+        return _LATER_GENERATION + _encode(generation)
+    if generation.parent_id is None:
+        return generation.first_commit_ts.to_bytes(8, "big")
+    return _FORK.pack(generation.first_commit_ts, generation.point) + generation.parent_id.encode()
 
 
 def decode_agent(row: bytes) -> AgentGeneration:
-    if row.startswith(_LATER_LIFE):
+    if row.startswith(_LATER_GENERATION):
         return AgentGeneration(*decoded(_decode_agent, row[1:], "agent row"))
     if len(row) == 8:
         return AgentGeneration(int.from_bytes(row, "big"))

@@ -1,8 +1,8 @@
-"""Builds and parses the keys of stored rows; they sort as their parts do.
+"""Order-preserving encoding of row keys. codec.py defines the values.
 
-A name is its UTF-8 bytes with each 0x00 written as 0x00 0xFF, ended by 0x00 0x01. So no encoded
-name is the beginning of another one, and keys sort as names do. Numbers have 8 bytes, big endian;
-where the newest comes first, they are subtracted from 2**64-1. codec.py defines the values.
+A name is its UTF-8 bytes, with each 0x00 escaped as 0x00 0xFF, terminated by 0x00 0x01. No encoded
+name is a prefix of another, and keys sort like names. Numbers are 8 bytes, big endian; they are
+subtracted from 2**64-1 where the newest must sort first.
 """
 
 from __future__ import annotations
@@ -15,42 +15,41 @@ from statehouse_server.core.errors import InvariantViolation
 
 _TERMINATOR = b"\x00\x01"
 _U64_MAX = 2**64 - 1
-_PLACE = Struct(">QQ")
-PLACE_BYTES = _PLACE.size
-"""Size of commit_ts and version, which end the key of a record."""
+_SUFFIX = Struct(">QQ")
+SUFFIX_BYTES = _SUFFIX.size
+"""Size of the commit_ts and version at the end of a record's key."""
 
 
 class Table(IntEnum):
     """The tables of a store. Their names are stored: never change one."""
 
     META = 0
-    """name -> what codec.py says."""
+    """name -> store metadata."""
     EVENTS = 1
     """commit_ts -> event row."""
     RECORDS = 2
     """namespace, agent, key, inverted commit_ts, inverted version -> record row."""
     LATEST = 3
-    """namespace, agent, key -> the last version of the key.
+    """namespace, agent, key -> the latest version of the key.
 
-    Of the agent alone: the number of its events, and the last one's commit_ts and time."""
+    namespace, agent -> its event count, and the commit_ts and time of its last event.
+    """
     AGENT_EVENTS = 4
-    """namespace, agent, commit_ts -> the number of the event among those of the agent."""
+    """namespace, agent, commit_ts -> the event's number within the agent."""
     TIMES = 5
-    """committed_at_us -> the last commit_ts of that moment."""
+    """committed_at_us -> the last commit_ts with that timestamp."""
     RECEIPTS = 6
     """client id, highest sequence -> the client's receipts from one log entry."""
     RECEIPT_GROUPS = 7
-    """log index -> the rows of receipts from this entry, and its time."""
+    """log index -> the entry's timestamp and the keys of its receipt rows."""
     SESSIONS = 8
     """client id -> session."""
     AGENTS = 9
-    """namespace, agent -> the commit_ts of its first write; for a fork also its parent.
-
-    After a removal also that, and the number from which versions go on."""
+    """namespace, agent -> its latest generation; see generations.py."""
     NAMESPACES = 10
     """namespace -> the commit_ts of its first write."""
     FORKS = 11
-    """namespace, agent, commit_ts -> the fork of this agent that the commit made."""
+    """namespace, agent, commit_ts -> the name of the fork that this commit created."""
     RUNS = 12
     """namespace, run id, commit_ts -> nothing."""
     CAUSES = 13
@@ -60,25 +59,28 @@ class Table(IntEnum):
 
     A fork has no row for a value that it inherited."""
     EXPIRIES = 15
-    """due_us, namespace, agent, key -> the commit_ts of the write that is to end then."""
+    """due_us, namespace, agent, key -> the commit_ts of the write that expires then."""
     LEASES = 16
     """namespace, agent, key of a lease -> the log index of its last renewal, and its ttl."""
     LIVES = 17
-    """namespace, agent, commit_ts of its removal -> the life of the agent that it ended."""
+    """namespace, agent, commit_ts of a removal -> the generation that it ended."""
     ERASURES = 18
-    """namespace, agent -> how far the erasure of its values has come.
+    """namespace, agent -> the progress of its erasure.
 
-    0xff, commit_ts -> the agent of an erasure that is completed."""
+    0xff, commit_ts -> the agent of a completed erasure.
+    """
     TRIMMED = 19
-    """namespace, or namespace and agent -> how far its history is trimmed.
+    """namespace, or namespace and agent -> its trim watermark.
 
-    namespace, agent, key -> the last version that was trimmed.
-    0xfe -> how far the history of everything is trimmed.
-    0xff -> how far the search for what no rule keeps has come."""
+    namespace, agent, key -> the last trimmed version.
+    0xfe -> the trim watermark of all namespaces.
+    0xff -> the progress of the retention sweep.
+    """
     PINS = 20
-    """namespace, agent, commit_ts, a label or a fork -> the commit_ts that set this mark.
+    """namespace, agent, commit_ts, key of a label or fork -> the commit_ts that set it.
 
-    It needs the agent's state at that point, for as long as it is not changed."""
+    The agent's state at that point is retained until the label or fork changes.
+    """
 
 
 META_FORMAT = b"format"
@@ -101,7 +103,7 @@ def escaped(name: str) -> bytes:
 
 
 def terminated(name: str) -> bytes:
-    """Encodes a whole name."""
+    """Encodes a complete name."""
     return name.encode().replace(b"\x00", b"\x00\xff") + b"\x00\x01"
 
 
@@ -122,7 +124,7 @@ def namespace_of(agent: bytes) -> bytes:
 
 
 def agent_of(row_key: bytes) -> bytes:
-    """Returns the agent's key from that of one of its rows."""
+    """Returns the agent's key from the key of one of its rows."""
     end = row_key.index(_TERMINATOR, row_key.index(_TERMINATOR) + len(_TERMINATOR))
     return row_key[: end + len(_TERMINATOR)]
 
@@ -138,18 +140,18 @@ def latest_key(namespace: str, agent_id: str, key: str) -> bytes:
 
 
 def record_key(latest: bytes, commit_ts: int, version: int = _U64_MAX) -> bytes:
-    """The key of a record; without `version`, the place before all of that commit."""
-    return latest + _PLACE.pack(_U64_MAX - commit_ts, _U64_MAX - version)
+    """The key of a record; without `version`, a key just before all records of that commit."""
+    return latest + _SUFFIX.pack(_U64_MAX - commit_ts, _U64_MAX - version)
 
 
 def record_suffix(commit_ts: int, version: int) -> bytes:
     """What `record_key` adds, for callers that build many keys."""
-    return _PLACE.pack(_U64_MAX - commit_ts, _U64_MAX - version)
+    return _SUFFIX.pack(_U64_MAX - commit_ts, _U64_MAX - version)
 
 
-def record_place(row_key: bytes) -> tuple[int, int]:
+def decode_record_suffix(row_key: bytes) -> tuple[int, int]:
     """Returns commit_ts and version from a record's key."""
-    commit_ts, version = _PLACE.unpack(row_key[-PLACE_BYTES:])
+    commit_ts, version = _SUFFIX.unpack(row_key[-SUFFIX_BYTES:])
     return _U64_MAX - commit_ts, _U64_MAX - version
 
 
@@ -168,13 +170,13 @@ def last_name(row_key: bytes, prefix_bytes: int) -> str:
 
 def names(row_key: bytes) -> tuple[str, ...]:
     """Decodes a key that consists of names only."""
-    found = []
+    parts = []
     start = 0
     while start < len(row_key):
         end = row_key.find(_TERMINATOR, start)
         # An escaped 0x00 is followed by 0xFF, so the first 0x00 0x01 ends the name.
         if end < 0:
             raise InvariantViolation(f"the stored key {row_key.hex()} ends inside a name")
-        found.append(row_key[start:end].replace(b"\x00\xff", b"\x00").decode())
+        parts.append(row_key[start:end].replace(b"\x00\xff", b"\x00").decode())
         start = end + 2
-    return tuple(found)
+    return tuple(parts)

@@ -1,6 +1,6 @@
-"""Defines the values that travel in the log and come from the store: commands, results, rows.
+"""The immutable values in log entries and stored rows: commands, results and events.
 
-All are frozen. keys.py and engine.py store them, rpc/wire sends them.
+codec.py encodes them for storage, rpc/wire for the network.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ class Expectation(IntEnum):
     """The type of a precondition. The numbers are stored: never change one."""
 
     VERSION = 0
-    """The key's version is `number`; 0: it was never written."""
+    """The key's version is `number`; 0 means it was never written."""
     ABSENT = 1
     """The key holds no value: never written, or deleted."""
     UNCHANGED_SINCE = 2
     """No commit after commit_ts `number` touched the key."""
     HELD = 3
-    """The key is that of a lease, and the one that commit_ts `number` began still lasts."""
+    """The key is a lease, and the lease acquired at commit_ts `number` is still held."""
 
 
 class Action(IntEnum):
     """What an operation does with its value. The numbers are stored: never change one."""
 
     WRITE = 0
-    """The key gets the value; without one it is deleted."""
+    """Sets the key to the value, or deletes it if there is no value."""
     APPEND = 1
     """`key` is a prefix; the commit completes it, so that appended keys sort in commit order."""
     ADD = 2
-    """The value is a whole number to add to the key's."""
+    """Increments the key by the value, an integer."""
     CREATE = 3
-    """The key gets the value unless it has one."""
+    """Sets the key unless it already has a value."""
     RENEW = 4
-    """A lease goes on; the value is the commit_ts that began it. Makes no event."""
+    """Renews a lease; the value is the commit_ts that acquired it. Creates no event."""
     EXPIRE = 5
-    """The key's time was over. In events only."""
+    """The key's TTL expired. Occurs only in events."""
 
 
 class Operation(Struct, frozen=True, array_like=True, gc=False):
@@ -59,7 +59,7 @@ class Operation(Struct, frozen=True, array_like=True, gc=False):
     value: bytes
     action: int = 0
     ttl_us: int = 0
-    """How long after the commit the value expires; 0: never."""
+    """Time from the commit until the value expires; 0 for never."""
 
 
 class Precondition(Struct, frozen=True, array_like=True, gc=False):
@@ -73,22 +73,22 @@ class Precondition(Struct, frozen=True, array_like=True, gc=False):
 
 
 class KeyRange(Struct, frozen=True, array_like=True, gc=False):
-    """The keys that a transaction has listed: no later commit may have written any of them.
+    """A key range that a transaction read; a later write into it is a conflict.
 
-    They have the prefix, and lie between `after` and `last` in the order that was read.
+    It covers the keys with `prefix` between `after` and `last`, in the order of the read.
     """
 
     namespace: str
     agent_id: str
     prefix: str
     after: str
-    """Exclusive; empty: from the beginning."""
+    """Exclusive; empty for the start of the range."""
     last: str
-    """Inclusive; empty: to the end."""
+    """Inclusive; empty for the end of the range."""
     reverse: bool
-    """Whether the last key came first."""
+    """Whether the range was read in descending order."""
     commit_ts: int
-    """The point of the list."""
+    """The commit_ts at which it was read."""
 
 
 class Metadata(Struct, frozen=True, array_like=True, gc=False):
@@ -108,7 +108,7 @@ class Transaction(Struct, frozen=True, array_like=True, gc=False):
     client_id: bytes
     """16 bytes."""
     sequence: int
-    """From 1; with client_id, the op id."""
+    """Starts at 1. Together with client_id it forms the op id, the idempotency key."""
     txn_id: str
     operations: tuple[Operation, ...]
     preconditions: tuple[Precondition, ...] = ()
@@ -117,12 +117,12 @@ class Transaction(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Expiration(Struct, frozen=True, array_like=True, gc=False):
-    """A value or a lease whose time is over, as a leader sees it."""
+    """A value or lease that the leader considers expired."""
 
     key: bytes
     """As in `Table.LATEST`."""
     number: int
-    """When the value was due, in microseconds; the last renewal of the lease."""
+    """For a value, its expiry time in microseconds; for a lease, its last renewal's log index."""
 
 
 class Submission(Struct, frozen=True, array_like=True, gc=False):
@@ -131,52 +131,52 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     born_at: int
     """A commit_ts that the cluster had reached when the client started."""
     acknowledged_through: int
-    """The client will never again ask about sequences up to this one."""
+    """The client will never retry sequences up to this one."""
     transaction: bytes
     """Canonical bytes of a `Transaction`."""
     user: str = ""
-    """Who the node knows the client to be; empty: it does not ask."""
-    endings: tuple[Expiration, ...] = ()
-    """Instead of a transaction; only a leader says so."""
+    """The authenticated user; empty without authentication."""
+    expirations: tuple[Expiration, ...] = ()
+    """Set instead of `transaction`, and only by the leader."""
     trims: bool = False
-    """Instead of both: the log entry trims history."""
+    """Set instead of `transaction` if the log entry trims history."""
     read_at: int = 0
     """The earliest commit_ts at which the client read a version that it requires; 0: unknown."""
 
 
 class Origin(Struct, frozen=True, array_like=True, gc=False):
-    """Where a history comes from that another cluster began."""
+    """The cluster from which this history was restored or recovered."""
 
     epoch: int = 0
-    """The first number of fencing tokens; each restore or recovery raises it."""
+    """The first component of fencing tokens; each restore or recovery increases it."""
     cluster_id: str = ""
-    """The cluster before this one."""
+    """The previous cluster."""
     commit_ts: int = 0
-    """The last commit that was taken over from it."""
+    """The last commit taken over from it."""
 
 
 class OperationResult(Struct, frozen=True, array_like=True, gc=False):
-    """The result of an operation that has more than a new version."""
+    """The result of an append, an increment or a skipped create."""
 
-    place: int
+    index: int
     """The operation's index in the transaction."""
     key: str = ""
     """The key that was appended."""
     number: int | None = None
-    """The sum."""
+    """The value after an increment."""
     skipped: bool = False
     """The key had a value, so nothing was created."""
 
 
 class Committed(Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a committed transaction, also when a retry asks again."""
+    """The result of a committed transaction; a retry gets the same one."""
 
     commit_ts: int
     committed_at_us: int
     versions: tuple[int, ...]
-    """One for each operation, in order; of a skipped one the version that was there."""
+    """One per operation, in order; the existing version for a skipped create."""
     results: tuple[OperationResult, ...] = ()
-    """Of the operations that tell more than their version."""
+    """Only for operations that return more than a version."""
 
 
 class Conflict(Struct, frozen=True, array_like=True, gc=False):
@@ -184,15 +184,15 @@ class Conflict(Struct, frozen=True, array_like=True, gc=False):
 
     precondition: Precondition
     actual_version: int
-    """0: never written."""
+    """0 if the key was never written."""
     actual_commit_ts: int
     actual_exists: bool
     holds: str = ""
-    """What the key holds instead of a number, where the reason is NOT_A_NUMBER."""
+    """For NOT_A_NUMBER: the type of the key's value."""
 
 
 class Rejected(Struct, frozen=True, array_like=True, gc=False):
-    """The answer when nothing was written; `reason` is a core.errors.Reason."""
+    """The result of a transaction that wrote nothing; `reason` is a `core.errors.Reason`."""
 
     reason: int
     message: str
@@ -216,7 +216,7 @@ class Record(Struct, frozen=True, gc=False):
     erased: bool = False
     """There was a value, and it was erased."""
     trimmed: bool = False
-    """This version is no longer kept, nor are those that follow without a gap in the history."""
+    """This version was trimmed, as were all versions up to the next one in the history."""
 
 
 class EventOperation(Struct, frozen=True, gc=False):
@@ -236,7 +236,7 @@ def operation_with_value(row: EventOperationRow, value: bytes) -> EventOperation
 
 
 class EventOperationRow(Struct, frozen=True, array_like=True, gc=False):
-    """One operation as events store it; the value is in the record of this version."""
+    """An operation as stored in an event; the value is in the record of this version."""
 
     namespace: str
     agent_id: str
@@ -244,27 +244,27 @@ class EventOperationRow(Struct, frozen=True, array_like=True, gc=False):
     version: int
     kind: int
     digest: bytes
-    """SHA-256 of the value, behind its salt from feature level 2 on."""
+    """SHA-256 of salt + value. Events of feature level 1 have no salt."""
 
 
 class ActionRow(Struct, frozen=True, array_like=True, gc=False):
-    """What an operation asked for, where it was no plain write or delete."""
+    """What an operation requested, if it was not a plain write or delete."""
 
-    place: int
+    index: int
     """The operation's index in the transaction."""
     action: int
     ttl_us: int = 0
     digest: bytes = b""
-    """SHA-256 of what was to be added, behind the salt of the sum."""
+    """For an increment: SHA-256 of the new value's salt + the amount."""
     skipped: EventOperationRow | None = None
-    """The version that was there, where nothing was created; such an operation has no row."""
+    """For a skipped create: the existing version. Such an operation has no row of its own."""
 
 
 class EventBody(Struct, frozen=True, array_like=True, gc=False):
     """The part of an event that its hash covers, besides the previous hash.
 
-    Events of feature level 1 end with `operations`. New fields go to the end; the structs within
-    never change.
+    Events of feature level 1 end with `operations`. Add new fields at the end, and never change the
+    nested structs.
     """
 
     commit_ts: int
@@ -283,55 +283,54 @@ class EventBody(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReadRow(Struct, frozen=True, gc=False):
-    """A key that a transaction had read, and the commit that had written it."""
+    """A key that a transaction read, and the commit that wrote that version."""
 
     namespace: str
     agent_id: str
     key: str
     version: int
-    """0: it was not there."""
+    """0 if the key did not exist."""
     commit_ts: int
-    """0: it was not there."""
+    """0 if the key did not exist."""
 
 
 class Context(Struct, frozen=True, gc=False):
-    """What a reader of events may ask for besides."""
+    """Optional details of an event, computed on request."""
 
     reads: Sequence[ReadRow] = ()
-    """What the transaction had read."""
+    """The keys that the transaction read."""
     ranges: Sequence[KeyRange] = ()
-    """The lists among that."""
+    """The key ranges that it read."""
     before: Sequence[Record | None] = ()
-    """For each operation in scope what its key held before; None: nothing, or it is a mark."""
+    """The previous record for each operation in scope; None if absent or a system record."""
 
 
 class Event(Struct, frozen=True, gc=False):
     """One committed transaction, or the part of it in the reader's scope.
 
-    A replay makes one for each event, so the properties read the body instead of copying it.
+    A replay creates one per event, so the properties read the body instead of copying it.
     """
 
     body: EventBody
     rows: Sequence[EventOperationRow]
     """The operations of the body that are in scope."""
     values: Sequence[bytes]
-    """The value of each of these operations; empty where the reader did not ask for it."""
+    """The value of each of these operations; empty if the reader did not ask for values."""
     hash: bytes
     """SHA-256 of the previous event's hash and the SHA-256 of this event's canonical bytes."""
     previous_hash: bytes = b""
-    """Only set for readers that want proofs, as `canonical`."""
+    """Like `canonical`, set only if the reader asked for proofs."""
     canonical: bytes = b""
-    """The event's canonical bytes, with the SHA-256 of each value of all operations."""
+    """The event's canonical bytes, which contain the digest of every operation's value."""
     salts: Sequence[bytes] = ()
-    """What stands before each of `values` where it is hashed."""
+    """The salt of each of `values`."""
     context: Context | None = None
     trimmed_from: int = 0
-    """This stands for all events from here on, which are no longer kept; 0: it is one itself."""
+    """If not 0, this is a placeholder for the trimmed events from that commit_ts on."""
     trimmed_before: tuple[int, bytes] = (0, b"")
-    """For readers that want proofs, if the events before it are no longer kept: the first of them,
-    and the hash before that one."""
+    """In proofs, if the preceding events were trimmed: their first commit_ts and previous hash."""
     erases_through: int = 0
-    """Of an ancestor's erasure among a fork's events: the last commit_ts inherited from it."""
+    """For an ancestor's erasure in a fork's events: the last commit_ts inherited from it."""
 
     @property
     def commit_ts(self) -> int:
@@ -351,15 +350,15 @@ class Event(Struct, frozen=True, gc=False):
 
     @property
     def actions(self) -> list[ActionRow | None]:
-        """What each operation in scope asked for; None: a plain write or delete."""
-        skipped = {action.place for action in self.body.actions if action.skipped}
-        by_place = {action.place: action for action in self.body.actions}
+        """The action of each operation in scope; None for a plain write or delete."""
+        skipped = {action.index for action in self.body.actions if action.skipped}
+        by_index = {action.index: action for action in self.body.actions}
         count = len(self.body.operations) + len(skipped)
-        places = [place for place in range(count) if place not in skipped]
-        # Rows are compared by identity: those in scope are some of the body's.
+        indexes = [index for index in range(count) if index not in skipped]
+        # Rows are compared by identity: those in scope are a subset of the body's.
         actions = {
-            id(row): by_place.get(place)
-            for row, place in zip(self.body.operations, places, strict=True)
+            id(row): by_index.get(index)
+            for row, index in zip(self.body.operations, indexes, strict=True)
         }
         return [actions[id(row)] for row in self.rows]
 

@@ -1,4 +1,4 @@
-"""Defines what reads return besides records and events."""
+"""The results of reads, other than records and events."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ class AgentRow(Struct, frozen=True, gc=False):
 
 
 class ActiveAgent(Struct, frozen=True, gc=False):
-    """An agent with its last event, or a folder: what several agents begin with."""
+    """An agent with its last event, or a folder: a name prefix shared by several agents."""
 
     agent_id: str
     last: Event
-    """With its operations on this agent or folder, and without values."""
+    """The last event, with only the operations on this agent or folder, and no values."""
     agents: int = 0
-    """In the folder, as far as they were counted; 0: it is an agent, and the rest is about it."""
+    """For a folder, the number of agents counted in it. 0 for an agent, which sets the rest."""
     is_live: bool = True
     """Whether any of its keys holds a value."""
     events: int = 0
@@ -36,11 +36,11 @@ class ActiveRun(Struct, frozen=True, gc=False):
     first: Event
     last: Event
     agents: tuple[str, ...]
-    """The first few that it wrote to."""
+    """The first few agents that it wrote to."""
 
 
 class NextPage(Struct, frozen=True, gc=False):
-    """Ends a list that is not complete: the rest was active before this commit_ts."""
+    """Ends a page; the remaining entries were last active before this commit_ts."""
 
     before: int
 
@@ -50,7 +50,7 @@ class LabelRow(Struct, frozen=True, gc=False):
 
     name: str
     commit_ts: int
-    """The point it names."""
+    """The commit that the label points to."""
     version: int
     set_at: int
     set_at_us: int
@@ -69,14 +69,14 @@ class CursorRow(Struct, frozen=True, gc=False):
 
 
 class ForkRow(Struct, frozen=True, gc=False):
-    """Where a forked agent comes from."""
+    """The origin of a fork."""
 
     agent_id: str
     parent_id: str
     commit_ts: int
-    """The parent's state it began with."""
+    """The fork point in the parent's history."""
     forked_at: int
-    """The commit that made it."""
+    """The commit that created the fork."""
 
 
 class VersionRow(Struct, frozen=True, gc=False):
@@ -84,7 +84,7 @@ class VersionRow(Struct, frozen=True, gc=False):
 
     record: Record
     agent_id: str
-    """The agent written to: early versions of a fork are an ancestor's."""
+    """The agent that was written; for a version that a fork inherited, an ancestor."""
     txn_id: str
     metadata: Metadata
 
@@ -109,11 +109,11 @@ class KeyBlame(Struct, frozen=True, gc=False):
 
 
 class HeldLease(Struct, frozen=True, gc=False):
-    """Who holds a lease, since which commit."""
+    """A held lease, and the commit that acquired it."""
 
     agent_id: str
     name: str
-    """Empty: the agent itself."""
+    """Empty for a claim on the agent."""
     holder: str
     ttl_us: int
     commit_ts: int
@@ -124,13 +124,13 @@ class ExplainedCommit(Struct, frozen=True, gc=False):
     """One commit that led to a value; distance 0 is the commit that set it."""
 
     event: Event
-    """All its operations; only marks, the explained key and what led to it have their values."""
+    """All its operations; only system records, the explained key and its causes have values."""
     reads: tuple[ReadRow, ...]
     distance: int
 
 
 class DiffRow(Struct, frozen=True, gc=False):
-    """A key that differs, with its record on each side; None: it does not exist there."""
+    """A key that differs, with its record on each side; None where it does not exist."""
 
     key: str
     a: Record | None
@@ -149,26 +149,26 @@ class ErasureRow(Struct, frozen=True, gc=False):
     """The first few."""
     removed: bool
     reused: bool = False
-    """Of a fork: its name also had a generation that does not descend from the erased agent."""
+    """For a fork: its name also had a generation that does not descend from the erased agent."""
     found: bool = False
-    """Of "self": the agent ever wrote or inherited such a key."""
+    """For "self": the agent ever wrote or inherited such a key."""
     incomplete: bool = False
-    """Of "self": there may be copies that have no row."""
+    """For "self": there may be copies that are not listed."""
 
 
 class VerifyRow(Struct, frozen=True, gc=False):
-    """Progress or result of a check of the record."""
+    """Progress or result of a verification."""
 
     events: int
     """The number of events checked."""
     through: int
     """The last commit_ts that passed."""
     chain_hash: bytes
-    """Of that event."""
+    """The hash of that event."""
     bad_commit_ts: int = 0
-    """The first commit_ts that failed; 0: none so far."""
+    """The first commit_ts that failed; 0 if none has."""
     fault: str = ""
     finished: bool = False
-    """Whether this is the last row: all was checked, or a fault was found."""
+    """Whether this is the last row: verification completed or found an error."""
     trimmed: int = 0
-    """The events that are no longer kept; the chain passes over them."""
+    """The number of trimmed events, which the chain skips."""

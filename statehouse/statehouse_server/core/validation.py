@@ -1,14 +1,14 @@
-"""Checks names, values, numbers and sizes before a transaction enters the log.
+"""Validates names, values, numbers and sizes before a transaction enters the log.
 
-Each check raises `RequestError`, naming the field and any exceeded limit. The engine relies
-on these checks, and repeats only `shape_fault`, without which it could fail.
+Each check raises `RequestError`, naming the field and any exceeded limit. The engine relies on
+these checks and repeats only `shape_fault`, which covers input that could crash it.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -26,12 +26,9 @@ from statehouse_server.core.model import (
     Transaction,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 CLIENT_ID_BYTES = 16
 _APPENDED = "0000000000000000-0000"
-"""What a commit adds to the key of an append."""
+"""The form of the suffix that a commit adds to the key of an append."""
 _NO_METADATA = Metadata()
 _U63_MAX = 2**63 - 1
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
@@ -39,10 +36,10 @@ _KINDS = frozenset(kind.value for kind in Kind)
 _ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE})
 _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
 _ordinary = re.compile(r"[ -~]{1,256}").fullmatch
-# Three names, each ended by a newline, which no ordinary name holds: one match checks all.
+# Matches three newline-terminated names at once; an ordinary name contains no newline.
 _ordinary_key = re.compile(r"(?:[ -~]{1,256}\n){3}").fullmatch
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
-# Possessive, so that no text makes it backtrack.
+# Possessive, so that no input causes backtracking.
 _NESTING = re.compile(rb'"(?:[^"\\]|\\.)*+"?|([\[{])|([\]}])', re.DOTALL)
 
 
@@ -65,40 +62,43 @@ def check_scope(namespace: str, agent_id: str, prefix: str) -> None:
 
 
 def check_page(prefix: str, after: str) -> None:
-    """Where a page begins: a name with the prefix of its list, or ""."""
+    """Checks a pagination cursor: empty, or a name with the list's prefix."""
     if not after:
         return
     check_name(after, "page.after")
     if not after.startswith(prefix):
         raise _invalid(
             f"page.after is {after!r:.60}, which does not begin with the prefix {prefix!r:.60}; "
-            "give the last name of the page before"
+            "give the last name of the previous page"
         )
 
 
-def check_transaction(transaction: Transaction, marked: frozenset[int] = frozenset()) -> bytes:
-    """Checks a transaction and returns its canonical bytes.
+def check_transaction(
+    transaction: Transaction, system_indexes: frozenset[int] = frozenset()
+) -> bytes:
+    """Validates a transaction and returns its canonical bytes.
 
-    Whoever made it must have counted its parts, which costs less before there are Python objects.
-    marked: the indexes of operations that set marks; others must not have the names of marks.
+    The caller must already have checked the number of operations, preconditions and ranges, which
+    is cheaper before decoding. `system_indexes` holds the indexes of the operations that set system
+    records; no other operation may use their names.
     """
     _check_op_id(transaction)
     if transaction.txn_id:
         check_name(transaction.txn_id, "txn_id")
     count = len(transaction.operations)
     for number, operation in enumerate(transaction.operations):
-        field = _place("operations", number)
+        field = _element("operations", number)
         if operation.action or operation.ttl_us:
             _check_action(operation, field, count)
-        if number in marked:
-            _check_mark(operation, field)
+        if number in system_indexes:
+            _check_system_record(operation, field)
         else:
             check_operation(operation, field)
     if transaction.ranges:
         _check_ranges(transaction.ranges)
     if transaction.preconditions:
-        _check_preconditions(transaction, marked)
-    fault = system_records.fault_of(transaction) if marked else None
+        _check_preconditions(transaction, system_indexes)
+    fault = system_records.fault_of(transaction) if system_indexes else None
     if fault is not None:
         raise _invalid(fault)
     check_metadata(transaction.metadata)
@@ -108,18 +108,18 @@ def check_transaction(transaction: Transaction, marked: frozenset[int] = frozens
     return encoded
 
 
-def _check_preconditions(transaction: Transaction, marked: frozenset[int]) -> None:
-    of_marks = {_names(transaction.operations[number]) for number in marked}
+def _check_preconditions(transaction: Transaction, system_indexes: frozenset[int]) -> None:
+    system_keys = {_names(transaction.operations[number]) for number in system_indexes}
     for number, precondition in enumerate(transaction.preconditions):
-        of_mark = bool(of_marks) and _names(precondition) in of_marks
-        _check_precondition(precondition, _place("preconditions", number), of_mark)
+        is_system = bool(system_keys) and _names(precondition) in system_keys
+        _check_precondition(precondition, _element("preconditions", number), is_system)
 
 
 def check_operation(operation: Operation, field: str = "") -> None:
-    """Checks one write or delete; `field` starts the names of fields in errors."""
+    """Checks one write or delete; `field` prefixes the field names in errors."""
     _check_key(operation.namespace, operation.agent_id, operation.key, field)
     kind, value = operation.kind, operation.value
-    # Raw bytes may be anything, so the field's name is rarely needed.
+    # Raw bytes need only a size check, so avoid formatting the field name.
     if kind != _BYTES or len(value) > limits.VALUE_BYTES_MAX:
         check_value(kind, value, f"{field}value")
 
@@ -158,10 +158,12 @@ def check_metadata(metadata: Metadata) -> None:
         _check_number(commit_ts, 1, f"metadata.caused_by[{number}]")
 
 
-def shape_fault(submission: Submission, transaction: Transaction, *, marked: bool) -> str | None:
-    """Returns a fault, in words, that the engine could not handle; None: there is none.
+def shape_fault(
+    submission: Submission, transaction: Transaction, *, has_system: bool
+) -> str | None:
+    """Returns an error message if the engine could not handle the transaction, else None.
 
-    marked: whether the transaction may set marks.
+    `has_system` says whether the transaction may contain system records.
     """
     if len(transaction.client_id) != CLIENT_ID_BYTES:
         return f"the client id has {len(transaction.client_id)} bytes, not {CLIENT_ID_BYTES}"
@@ -179,13 +181,13 @@ def shape_fault(submission: Submission, transaction: Transaction, *, marked: boo
             fault = action_fault(operation, len(transaction.operations))
             if fault is not None:
                 return f"the operation on key {operation.key!r} {fault}"
-    if marked:
+    if has_system:
         fault = system_records.fault_of(transaction)
         if fault is not None:
             return fault
     causes = transaction.metadata.caused_by
     if causes and min(causes) < 1:
-        return f"metadata.caused_by names {min(causes)}, which is no commit"
+        return f"metadata.caused_by names {min(causes)}, which is not a valid commit_ts"
     for precondition in transaction.preconditions:
         if precondition.expectation not in _EXPECTATIONS:
             return f"a precondition has the unknown expectation {precondition.expectation}"
@@ -193,32 +195,32 @@ def shape_fault(submission: Submission, transaction: Transaction, *, marked: boo
 
 
 def action_fault(operation: Operation, operations: int) -> str | None:
-    """Returns what is wrong with an operation that is more than a plain write; None: nothing.
+    """Returns an error message for an invalid action or TTL, else None.
 
-    operations: how many its transaction has.
+    `operations` is the number of operations in the transaction.
     """
     action, kind, ttl_us = operation.action, operation.kind, operation.ttl_us
     if action == Action.RENEW:
         is_lease = operation.key.startswith(system_records.LEASE)
         if not is_lease or operations > 1 or ttl_us or not operation.value.isdigit():
-            return "renews no lease, or does more than that"
+            return "is not a valid lease renewal"
         return None
     if action not in _ACTIONS:
         return f"has the unknown action {action}"
     if system_records.is_system_record(operation.agent_id, operation.key):
-        return "sets a mark, which can only be written"
+        return "is a system record, which allows only plain writes"
     if kind == _TOMBSTONE:
-        return "deletes, so it can have no ttl and be neither an append, a sum nor a creation"
+        return "is a delete, so it cannot have a ttl or be an append, increment or create"
     if ttl_us and not limits.TTL_US_MIN <= ttl_us <= limits.TTL_US_MAX:
-        least, most = limits.TTL_US_MIN // 10**6, limits.TTL_US_MAX // 10**6
-        return f"has a ttl of {ttl_us / 1e6:g} s; it must lie between {least} and {most} s"
-    if action == Action.ADD and whole_number(kind, operation.value) is None:
-        return "adds what is no whole number of 64 bits"
+        minimum, maximum = limits.TTL_US_MIN // 10**6, limits.TTL_US_MAX // 10**6
+        return f"has a ttl of {ttl_us / 1e6:g} s; it must be between {minimum} and {maximum} s"
+    if action == Action.ADD and decode_int64(kind, operation.value) is None:
+        return "has an increment that is not a 64-bit integer"
     return None
 
 
-def whole_number(kind: int, value: bytes) -> int | None:
-    """Returns a value that is a whole number of 64 bits; None: it is something else."""
+def decode_int64(kind: int, value: bytes) -> int | None:
+    """Decodes a value as a signed 64-bit integer; None if it is not one."""
     try:
         number = msgspec.json.decode(value, type=int) if kind == _JSON else None
     except (msgspec.MsgspecError, UnicodeError):
@@ -229,54 +231,56 @@ def whole_number(kind: int, value: bytes) -> int | None:
 def _check_op_id(transaction: Transaction) -> None:
     if len(transaction.client_id) != CLIENT_ID_BYTES:
         raise _invalid(
-            f"op_id.client_id has {len(transaction.client_id)} bytes; it must have "
-            f"{CLIENT_ID_BYTES}, random"
+            f"op_id.client_id has {len(transaction.client_id)} bytes; it must be "
+            f"{CLIENT_ID_BYTES} random bytes"
         )
     _check_number(transaction.sequence, 1, "op_id.sequence")
 
 
-def _check_mark(operation: Operation, field: str) -> None:
-    """Checks the names in a mark; `marks.fault_of` checks the rest."""
+def _check_system_record(operation: Operation, field: str) -> None:
+    """Checks the names in a system record; `system_records.fault_of` checks the rest."""
     if operation.namespace == system_records.access.NAMESPACE:
         return
     check_name(operation.namespace, field, "namespace")
     if operation.action == Action.RENEW:
         return
     try:
-        mark = system_records.decode_system_record(
+        system_record = system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
         )
     except ValueError as error:
         raise _invalid(f"{field}mark: {error}") from None
-    if isinstance(mark, system_records.Rule):
-        check_name((mark.agent_prefix + mark.key_prefix) or "all", field, "mark.rule")
+    if isinstance(system_record, system_records.Rule):
+        check_name(
+            (system_record.agent_prefix + system_record.key_prefix) or "all", field, "mark.rule"
+        )
         return
-    if not isinstance(mark, system_records.Cursor):
+    if not isinstance(system_record, system_records.Cursor):
         check_name(operation.agent_id, field, "agent_id")
-    if isinstance(mark, system_records.Fork):
-        check_name(mark.parent_id, field, "mark.fork.parent_id")
-    elif isinstance(mark, system_records.Label):
-        check_name(mark.name, field, "mark.label.name")
-    elif isinstance(mark, system_records.Erasure):
-        check_erasure(mark, f"{field}mark.")
-    elif isinstance(mark, system_records.Lease):
-        if mark.name:
-            check_name(mark.name, field, "mark.lease.name")
-        if mark.ttl_us:
-            check_name(mark.holder, field, "mark.lease.holder")
-    elif isinstance(mark, system_records.Cursor):
-        check_name(mark.name, field, "mark.cursor.name")
-        if mark.agent_id:
-            check_name(mark.agent_id, field, "mark.cursor.agent_id")
-        if mark.prefix:
-            check_name(mark.prefix, field, "mark.cursor.prefix")
+    if isinstance(system_record, system_records.Fork):
+        check_name(system_record.parent_id, field, "mark.fork.parent_id")
+    elif isinstance(system_record, system_records.Label):
+        check_name(system_record.name, field, "mark.label.name")
+    elif isinstance(system_record, system_records.Erasure):
+        check_erasure(system_record, f"{field}mark.")
+    elif isinstance(system_record, system_records.Lease):
+        if system_record.name:
+            check_name(system_record.name, field, "mark.lease.name")
+        if system_record.ttl_us:
+            check_name(system_record.holder, field, "mark.lease.holder")
+    elif isinstance(system_record, system_records.Cursor):
+        check_name(system_record.name, field, "mark.cursor.name")
+        if system_record.agent_id:
+            check_name(system_record.agent_id, field, "mark.cursor.agent_id")
+        if system_record.prefix:
+            check_name(system_record.prefix, field, "mark.cursor.prefix")
 
 
 def check_erasure(erasure: system_records.Erasure, field: str) -> None:
     """Checks the names in an erasure; `field` precedes "erasure" in errors."""
-    for name, what in ((erasure.key, "key"), (erasure.prefix, "prefix")):
+    for name, part in ((erasure.key, "key"), (erasure.prefix, "prefix")):
         if name:
-            check_name(name, field, f"erasure.{what}")
+            check_name(name, field, f"erasure.{part}")
     if erasure.key and erasure.prefix:
         raise _invalid(f"{field}erasure has a key and a prefix; give one of them")
 
@@ -290,29 +294,29 @@ def _check_action(operation: Operation, field: str, operations: int) -> None:
 
 
 def _check_ranges(ranges: Sequence[KeyRange]) -> None:
-    for number, one in enumerate(ranges):
-        field = _place("ranges", number)
-        check_scope(one.namespace, one.agent_id, one.prefix)
-        for name, what in ((one.after, "after"), (one.last, "last")):
+    for number, key_range in enumerate(ranges):
+        field = _element("ranges", number)
+        check_scope(key_range.namespace, key_range.agent_id, key_range.prefix)
+        for name, part in ((key_range.after, "after"), (key_range.last, "last")):
             if name:
-                check_name(name, field, what)
-            if name and not name.startswith(one.prefix):
+                check_name(name, field, part)
+            if name and not name.startswith(key_range.prefix):
                 raise _invalid(
-                    f"{field}{what} is {name!r:.60}, which does not begin with the prefix "
-                    f"{one.prefix!r:.60}"
+                    f"{field}{part} is {name!r:.60}, which does not begin with the prefix "
+                    f"{key_range.prefix!r:.60}"
                 )
-        _check_number(one.commit_ts, 0, f"{field}commit_ts")
+        _check_number(key_range.commit_ts, 0, f"{field}commit_ts")
 
 
-def _names(one: Operation | Precondition) -> tuple[str, str, str]:
-    return one.namespace, one.agent_id, one.key
+def _names(item: Operation | Precondition) -> tuple[str, str, str]:
+    return item.namespace, item.agent_id, item.key
 
 
-def _check_precondition(precondition: Precondition, field: str, of_mark: bool) -> None:
+def _check_precondition(precondition: Precondition, field: str, is_system: bool) -> None:
     if precondition.expectation == Expectation.HELD:
         name = precondition.key.removeprefix(system_records.LEASE)
         _check_key(precondition.namespace, precondition.agent_id, name or "claim", field)
-    elif not of_mark:
+    elif not is_system:
         _check_key(precondition.namespace, precondition.agent_id, precondition.key, field)
     if precondition.expectation not in _EXPECTATIONS:
         raise _invalid(f"{field}expectation {precondition.expectation} is unknown")
@@ -320,9 +324,9 @@ def _check_precondition(precondition: Precondition, field: str, of_mark: bool) -
 
 
 @lru_cache(maxsize=256)
-def _place(what: str, number: int) -> str:
+def _element(field: str, number: int) -> str:
     """Names an element of a list for errors."""
-    return f"{what}[{number}]."
+    return f"{field}[{number}]."
 
 
 def _check_key(namespace: str, agent_id: str, key: str, where: str) -> None:
@@ -334,7 +338,7 @@ def _check_key(namespace: str, agent_id: str, key: str, where: str) -> None:
 
 
 def check_name(name: str, where: str, field: str = "") -> None:
-    """Checks that a name is not empty, not too long and printable; errors say where it stood."""
+    """Checks that a name is non-empty, printable and not too long; errors name its field."""
     if _ordinary(name):
         return
     if not name:
@@ -342,10 +346,10 @@ def check_name(name: str, where: str, field: str = "") -> None:
     size_bytes = _text_bytes(name, where + field)
     if size_bytes > limits.NAME_BYTES_MAX:
         raise _too_large(where + field, "name_bytes_max", size_bytes)
-    found = _CONTROL.search(name)
-    if found is not None:
+    match = _CONTROL.search(name)
+    if match is not None:
         raise _invalid(
-            f"{where}{field} holds the control character {found.group()!r}; leave it out"
+            f"{where}{field} contains the control character {match.group()!r}; remove it"
         )
 
 
@@ -353,11 +357,11 @@ def _text_bytes(text: str, field: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
-        raise _invalid(f"{field} holds a lone surrogate, which is no character") from None
+        raise _invalid(f"{field} contains a lone surrogate, which is not valid Unicode") from None
 
 
 def _check_json(value: bytes, field: str) -> None:
-    # Few texts have more brackets than the limit: only they can nest too deeply.
+    # Only a text with more brackets than the limit can nest too deeply.
     if value.count(b"[") + value.count(b"{") > limits.JSON_DEPTH_MAX:
         depth = _json_depth(value)
         if depth > limits.JSON_DEPTH_MAX:
@@ -370,28 +374,28 @@ def _check_json(value: bytes, field: str) -> None:
 
 def _json_depth(value: bytes) -> int:
     depth = deepest = 0
-    for found in _NESTING.finditer(value):
-        if found.group(1):
+    for match in _NESTING.finditer(value):
+        if match.group(1):
             depth += 1
             deepest = max(deepest, depth)
-        elif found.group(2):
+        elif match.group(2):
             depth -= 1
     return deepest
 
 
-def _check_number(number: int, least: int, field: str) -> None:
-    if not least <= number <= _U63_MAX:
-        raise _invalid(f"{field} is {number}; it must lie between {least} and {_U63_MAX}")
+def _check_number(number: int, minimum: int, field: str) -> None:
+    if not minimum <= number <= _U63_MAX:
+        raise _invalid(f"{field} is {number}; it must be between {minimum} and {_U63_MAX}")
 
 
 def _invalid(message: str) -> RequestError:
     return RequestError(Reason.INVALID_ARGUMENT, message)
 
 
-def _too_large(what: str, limit: str, actual: int) -> RequestError:
+def _too_large(subject: str, limit: str, actual: int) -> RequestError:
     maximum: int = getattr(limits, limit.upper())
     return RequestError(
         Reason.TOO_LARGE,
-        f"{what} is {actual}, above {limit} = {maximum}; make it smaller or split it",
+        f"{subject} is {actual}, above {limit} = {maximum}; make it smaller or split it",
         limit=LimitExceeded(limit, maximum, actual),
     )

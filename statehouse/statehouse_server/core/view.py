@@ -1,45 +1,44 @@
-"""Declares how the engine reads a store, and the changes it returns."""
+"""The engine's interface to a store: what it reads, and the changes that it returns."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from statehouse_server.core.codec import Head, Latest
-    from statehouse_server.core.keys import Table
+from statehouse_server.core.codec import Head, Latest
+from statehouse_server.core.keys import Table
 
 
 class StoredRows(Protocol):
-    """Ordered tables."""
+    """Read access to sorted tables."""
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """One row."""
+        """Returns the value of a row, or None."""
 
     def first(self, table: Table, key: bytes) -> tuple[bytes, bytes] | None:
-        """The first row at or after `key`: its key and value."""
+        """Returns the key and value of the first row at or after `key`."""
 
     def last(self, table: Table, key: bytes) -> tuple[bytes, bytes] | None:
-        """The last row at or before `key`: its key and value."""
+        """Returns the key and value of the last row at or before `key`."""
 
 
 class View(StoredRows, Protocol):
-    """The stored state before an apply, unchanged while the apply runs."""
+    """The stored state before a batch; it does not change while the batch is applied."""
 
     def head(self) -> Head:
-        """The end of history."""
+        """Returns the end of history."""
 
     def latest(self, key: bytes) -> Latest | None:
-        """A row of `LATEST`, decoded."""
+        """Returns a decoded row of `LATEST`."""
 
 
 Put = tuple["Table", bytes, bytes]
 Delete = tuple["Table", bytes]
 LeaseChange = tuple[bytes, bytes | None]
-"""The key of a lease that was renewed, and its row; None: it has ended."""
+"""The key of a renewed lease and its row; the row is None if the lease ended."""
 
 
 class Effects(NamedTuple):
-    """The changes of an apply: write them in one batch, puts in order; no key is in both lists."""
+    """The changes of a batch. Write them atomically, puts in order; no key is in both lists."""
 
     puts: list[Put]
     deletes: list[Delete]
@@ -47,5 +46,5 @@ class Effects(NamedTuple):
     latest: dict[bytes, Latest]
     """The new rows of `LATEST`, decoded."""
     live: list[bytes]
-    """Keys that came to hold a value."""
+    """Keys that gained a value."""
     leases: list[LeaseChange]

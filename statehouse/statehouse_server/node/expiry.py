@@ -250,7 +250,7 @@ class Endings:
 
     async def _end(self, endings: list[Expiration]) -> bool:
         try:
-            await self._node.commit(Submission(0, 0, b"", endings=tuple(endings)))
+            await self._node.commit(Submission(0, 0, b"", expirations=tuple(endings)))
         except RequestError:
             return False
         return True

@@ -255,7 +255,7 @@ def take_over(
         leases = [Expiration(key, lease.renewed_at) for key, lease in view.timers.leases()]
     for start in range(0, len(leases), limits.EXPIRATIONS_MAX):
         endings = tuple(leases[start : start + limits.EXPIRATIONS_MAX])
-        append(store, codec.encode_submission(Submission(0, 0, b"", endings=endings)))
+        append(store, codec.encode_submission(Submission(0, 0, b"", expirations=endings)))
     store.set_origin(origin)
     journal.reset(*store.position())
 

@@ -11,6 +11,7 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
 from statehouse_server.core.codec import STORE_FORMAT
+from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.force_new_cluster import (
     RecoveryRefused,
@@ -19,7 +20,6 @@ from statehouse_server.recovery.force_new_cluster import (
     take_over,
 )
 from statehouse_server.recovery.repeat_erasures import erase_again
-from statehouse_server.storage.files.migration import migrate
 from statehouse_server.storage.files.opening import read_state
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
@@ -85,6 +85,8 @@ def restore(
 
     with Reader(backup) as reader:
         reader.check_supported()
+        if reader.manifest.store_format < STORE_FORMAT:
+            raise BackupError(f"{backup} cannot be restored: {TOO_OLD}")
         reader.find_all()
         if reader.manifest.stale:
             warn(f"{backup} is {STALE}")
@@ -100,8 +102,6 @@ def _unpacked(reader: Reader, folder: Path) -> Path:
         with (folder / file.name).open("xb") as out:
             for data in reader.read(file):
                 out.write(data)
-    if manifest.store_format < STORE_FORMAT:
-        migrate(folder)
     head = read_state(folder)[0].head
     if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
         raise BackupError(f"{reader.path} does not hold what it says; use another backup")

@@ -16,14 +16,11 @@ counted no error meanwhile, and no file known to hold one of its keys is still i
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from statehouse_server.core.keys import Table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from statehouse_server.storage.database import Database, TableFile
+from statehouse_server.storage.database import Database, TableFile
 
 _MIB: Final = 1024 * 1024
 _HEADROOM_BYTES: Final = 8 * _MIB

@@ -1,15 +1,15 @@
-"""Wraps one RocksDB: opens, writes in batches, reads, copies and closes it.
+"""Wraps one RocksDB database: opening, batched writes, reads, checkpoints and closing.
 
-Why these options. The journal of consensus rebuilds this database past its applied index, so writes
-need no sync of their own. After a power cut, the recovery mode point_in_time keeps the longest
-undamaged beginning of the write-ahead log: an earlier, complete state. Recovery writes it to new,
-synced files, so a log whose sync had failed harms nobody. All tables are flushed together
-(atomic_flush), so that none is ahead of another. directory.py refuses a state that is too early.
-Paranoid checks and checksums stay on: damage is an error, never wrong data.
+Writes are not synced, because the Raft journal can replay everything after the applied index. After
+a power failure, the WAL recovery mode point_in_time keeps the longest intact prefix of the
+write-ahead log, which is an earlier, consistent state. Recovery writes that state to new, synced
+files, so a log whose fsync had failed does no harm. All tables are flushed together (atomic_flush),
+so none is ahead of another. files/opening.py rejects a state that is too old. Paranoid checks and
+checksums stay on: corruption causes an error, never wrong data.
 
-rocksdict raises bare Exceptions; they become StoreFailedError or StoreOpenError. Its convenient
-iterators end silently on an error, so a raw iterator continues where they end, and its status is
-checked. The handles of tables must be dropped before the database; `release` does that.
+rocksdict raises bare Exceptions, which become StoreFailedError or StoreOpenError. Its high-level
+iterators stop silently on an error, so a raw iterator continues where they stop, and its status is
+checked. Table handles must be dropped before the database; `release` does that.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ import errno
 import os
 import re
 import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rocksdict import (
     AccessType,
@@ -29,37 +31,35 @@ from rocksdict import (
     Checkpoint,
     CompactOptions,
     Rdict,
+    RdictIter,
     WriteBatch,
 )
 
 from statehouse_server.core.keys import Table
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
+from statehouse_server.core.view import Delete, Put
 from statehouse_server.storage import options
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
+from statehouse_server.storage.table_rows import (
+    REPLACE_MEMBER,
+    Row,
+    StoreFailedError,
+    StoreOpenError,
+)
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from rocksdict import RdictIter
-
-    from statehouse_server.core.view import Delete, Put
-    from statehouse_server.storage.table_rows import Row
-
-# An event may take megabytes, so few are read together, and only one after a large one.
+# An event may take megabytes, so batches are small, and a single row after a large one.
 _BATCH_ROWS = 6
 _SMALL_ROWS = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
 _LARGE_ROW_BYTES = 16 * 1024
 _PURGE_BYTES = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
 _FLUSHING = "rocksdb.num-immutable-mem-table"
-# The lines of the property rocksdb.sstables. `live_files` does not tell the table of a file.
+# Line formats of the property rocksdb.sstables. `live_files` does not report a file's table.
 _LEVEL_LINE = re.compile(r"--- level (\d+) ---.*")
 _FILE_LINE = re.compile(r" (\d+):(\d+)\[.*?\]\['([0-9A-F]*)' .*? \.\. '([0-9A-F]*)' .*")
 
 
 WRITTEN_BY_READERS = "rocksdict-config.json"
-"""A file that rocksdict writes anew at every open, also of a database that is only read."""
+"""A file that rocksdict rewrites at every open, even a read-only one."""
 
 
 class TableFile(NamedTuple):
@@ -73,9 +73,9 @@ class TableFile(NamedTuple):
 
 
 class Database:
-    """An open database with a count of its users; the last one to release it closes it.
+    """A reference-counted open database; releasing the last reference closes it.
 
-    One thread writes, any thread reads. Reads and writes hold the interpreter's lock.
+    One thread writes, any thread reads. Reads and writes hold the GIL.
     """
 
     def __init__(
@@ -84,14 +84,13 @@ class Database:
         *,
         create: bool = False,
         read_only: bool = False,
-        add_tables: bool = False,
         reserve_bytes: int = DISK_RESERVE_BYTES_MIN,
     ) -> None:
         """Opens or creates the database in `path`. Raises StoreOpenError.
 
-        read_only: changes no file, not even leftovers that RocksDB would remove, and opens the META
-        and EVENTS tables only, which all formats have. add_tables: creates those that an earlier
-        format lacks. reserve_bytes: the disk space that a compaction can count on.
+        `read_only` opens only the META and EVENTS tables, and leaves all data files unchanged, even
+        leftovers that RocksDB would remove. `reserve_bytes` is the disk space reserved for
+        compactions.
         """
         self.path = path
         self.sizes = options.Sizes.within(reserve_bytes)
@@ -99,7 +98,7 @@ class Database:
         try:
             self._db = Rdict(
                 str(path),
-                options.database(create, create_tables=create or add_tables),
+                options.database(create),
                 {table.name: options.table(table, self.sizes) for table in tables},
                 AccessType.read_only(False) if read_only else AccessType.read_write(),
             )
@@ -117,14 +116,14 @@ class Database:
     # -- Lifecycle
 
     def retain(self) -> None:
-        """Adds a user, who will release it."""
+        """Adds a reference; pair it with `release`."""
         with self._users_lock:
             if self._users == 0:
                 raise StoreFailedError(f"the database in {self.path} is closed")
             self._users += 1
 
     def release(self) -> None:
-        """Removes a user; without users the database closes, but open iterators keep its files."""
+        """Drops a reference. The last one closes the database; open iterators keep its files."""
         with self._users_lock:
             self._users -= 1
             if self._users:
@@ -161,18 +160,18 @@ class Database:
     def sync(self) -> None:
         """Makes all earlier writes durable."""
         try:
-            # RocksDB's own sync holds the interpreter's lock: this leaves it little to do.
+            # RocksDB's own sync holds the GIL, so do the slow part here first.
             for log in self.path.glob("*.log"):
-                _write_out(log)
+                _sync_file(log)
             self._db.flush_wal(sync=True)
         except Exception as error:
             raise self._failed("sync", error) from error
 
     def begin_flush(self) -> None:
-        """Starts to flush all tables in the background; `is_flushing` tells when it is done.
+        """Starts flushing all tables in the background; poll `is_flushing` for completion.
 
-        The tables are flushed one by one, so the log is synced first: after a power cut it brings
-        all of them to the same state.
+        The tables are flushed one by one, so the WAL is synced first: after a power failure it
+        brings all of them to the same state.
         """
         self.sync()
         try:
@@ -182,7 +181,7 @@ class Database:
             raise self._failed("write", error) from error
 
     def flush(self) -> None:
-        """As `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
+        """Like `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
         self.sync()
         try:
             for table in (self._db, *self._tables):
@@ -206,12 +205,12 @@ class Database:
     # -- Files; compaction.py uses these
 
     def compact_range(self, table: Table, first: bytes, last: bytes) -> None:
-        """Merges the files with keys in this range. Takes long, and does not report failure."""
-        how = CompactOptions()
-        how.set_exclusive_manual_compaction(True)
-        how.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        """Compacts the files with keys in this range. Slow, and does not report failure."""
+        settings = CompactOptions()
+        settings.set_exclusive_manual_compaction(True)
+        settings.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         try:
-            self._tables[table].compact_range(first, last, how)
+            self._tables[table].compact_range(first, last, settings)
         except Exception as error:
             raise self._failed("compact", error) from error
 
@@ -246,9 +245,9 @@ class Database:
 
     def obsolete_files(self) -> set[Path]:
         """SST files outside the current state: replaced but not deleted yet, or being written."""
-        found = set(self.path.glob("*.sst"))
+        files = set(self.path.glob("*.sst"))
         try:
-            return found - {self.path / file["name"].strip("/") for file in self._db.live_files()}
+            return files - {self.path / file["name"].strip("/") for file in self._db.live_files()}
         except Exception as error:
             raise self._failed("read", error) from error
 
@@ -299,25 +298,25 @@ class Database:
         try:
             rows = self._tables[table].iter()
             step = rows.prev if backward else rows.next
-            found = None
+            current = None
             for key in keys:
-                if found is not None:
+                if current is not None:
                     step()
-                    found = rows.key()
-                if found != key:
+                    current = rows.key()
+                if current != key:
                     rows.seek(key)
-                    found = rows.key()
-                    if found is None:
+                    current = rows.key()
+                    if current is None:
                         rows.status()
-                yield rows.value() if found == key else None
+                yield rows.value() if current == key else None
         except Exception as error:
             raise self._failed("read", error) from error
 
     def first(self, table: Table, key: bytes) -> Row | None:
-        return self._found(table, key, backward=False)
+        return self._seek(table, key, backward=False)
 
     def last(self, table: Table, key: bytes) -> Row | None:
-        return self._found(table, key, backward=True)
+        return self._seek(table, key, backward=True)
 
     def forward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         return self._walk(table, start, prefix, backward=False)
@@ -328,14 +327,14 @@ class Database:
             rest = self._tables[table].iter()
             rows: Any = self._tables[table].items(from_key=start)
             count = 1
-            most = _BATCH_ROWS if table in _LARGE_TABLES else _SMALL_ROWS
+            batch_rows = _BATCH_ROWS if table in _LARGE_TABLES else _SMALL_ROWS
             while batch := list(islice(rows, count)):
                 if not batch[-1][0].startswith(prefix):
                     if batch := [row for row in batch if row[0].startswith(prefix)]:
                         yield batch
                     return
                 start = batch[-1][0] + b"\0"
-                count = 1 if len(batch[-1][1]) > _LARGE_ROW_BYTES else most
+                count = 1 if len(batch[-1][1]) > _LARGE_ROW_BYTES else batch_rows
                 yield batch
                 del batch
             rest.seek(start)
@@ -347,14 +346,14 @@ class Database:
     def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         return self._walk(table, start, prefix, backward=True)
 
-    def _found(self, table: Table, key: bytes, *, backward: bool) -> Row | None:
+    def _seek(self, table: Table, key: bytes, *, backward: bool) -> Row | None:
         try:
             rows = self._at(table, key, backward=backward)
-            found = rows.key()
-            if found is None:
+            row_key = rows.key()
+            if row_key is None:
                 rows.status()
                 return None
-            return found, rows.value()
+            return row_key, rows.value()
         except Exception as error:
             raise self._failed("read", error) from error
 
@@ -381,18 +380,18 @@ class Database:
             rows.seek(key)
         return rows
 
-    def _failed(self, what: str, error: Exception) -> StoreFailedError:
+    def _failed(self, action: str, error: Exception) -> StoreFailedError:
         failure = StoreFailedError(
-            f"cannot {what} the database in {self.path}: {error}; this node stops. "
-            f"{_failing_advice(error)}"
+            f"cannot {action} the database in {self.path}: {error}; this node stops. "
+            f"{_failure_advice(error)}"
         )
         if self._on_failure is not None:
             self._on_failure(failure)
         return failure
 
 
-def _write_out(path: Path) -> None:
-    with contextlib.suppress(FileNotFoundError):  # RocksDB removed it: all in it is in tables.
+def _sync_file(path: Path) -> None:
+    with contextlib.suppress(FileNotFoundError):  # RocksDB removed it: its contents were flushed.
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fdatasync(handle)
@@ -401,11 +400,11 @@ def _write_out(path: Path) -> None:
 
 
 def _opening_advice(path: Path, error: Exception) -> str:
-    if _tells_full_disk(error):
+    if _is_disk_full(error):
         return "free space on its disk and start again"
     if _has_other_tables(path):
-        return "its tables are those of another format: run the version that wrote it"
-    return f"if its disk is sound and no other process uses it, {REPLACE_MEMBER}"
+        return "its tables belong to another format: run the version that wrote it"
+    return f"if its disk is healthy and no other process uses it, {REPLACE_MEMBER}"
 
 
 def _has_other_tables(path: Path) -> bool:
@@ -416,12 +415,12 @@ def _has_other_tables(path: Path) -> bool:
     return names - {"default"} != {table.name for table in Table}
 
 
-def _failing_advice(error: Exception) -> str:
-    if _tells_full_disk(error):
+def _failure_advice(error: Exception) -> str:
+    if _is_disk_full(error):
         return "Free space on its disk and start it again"
-    return "Start it again if the disk is sound, else remove this member and add a new one"
+    return "Start it again if the disk is healthy; otherwise remove this member and add a new one"
 
 
-def _tells_full_disk(error: Exception) -> bool:
-    # rocksdict has no error numbers, only the text of the system's error.
+def _is_disk_full(error: Exception) -> bool:
+    # rocksdict exposes no errno, only the error text.
     return os.strerror(errno.ENOSPC) in str(error)

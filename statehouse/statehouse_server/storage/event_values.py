@@ -1,26 +1,20 @@
-"""Reads the values that events wrote, for many events at once.
+"""Reads the values that events wrote, in batches.
 
-A value is in the record of its version. In the order of events, records are scattered over the
-agent's keys, and looking up each would cost more than the rest of a replay. In the order of keys
-most are neighbours. So replays read the values of many events ahead, in the order of keys.
+A value is in the record of its version. In event order these records are scattered over the agent's
+keys, and looking up each one would dominate a replay. In key order most are adjacent, so replays
+read ahead the values of many events in key order.
 """
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, trimmed_record
 from statehouse_server.core.keys import Table, latest_key, record_suffix
-from statehouse_server.core.model import Kind
-from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
-
-    from statehouse_server.core.model import EventBody, EventOperationRow
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.core.model import EventBody, EventOperationRow, Kind
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError, Rows
 
 Match = tuple[bytes, "EventBody", "Sequence[EventOperationRow]"]
 """The row of an event in scope, its body, and its operations in scope."""
@@ -28,17 +22,18 @@ Match = tuple[bytes, "EventBody", "Sequence[EventOperationRow]"]
 Batch = tuple["Sequence[Match]", "Sequence[bytes | None]"]
 """Events, and the values of their operations in order.
 
-None stands for a value that was not read ahead: it is missing, or others took too much memory."""
+None marks a value that was not read ahead: it is missing, or the batch exceeded its byte limit.
+"""
 
 _BYTES_MAX = limits.READ_AHEAD_BYTES_MAX
 _VALUES_MAX = limits.READ_AHEAD_EVENTS_MAX
-"""The most values in a batch, but for those of its last event: an event may have thousands."""
-# Module constant: looking up members of an enum is slow, and every operation needs this one.
+"""Soft limit on the values in a batch: its last event may add thousands."""
+# Enum member lookups are slow, and every operation needs this one.
 _RECORDS = Table.RECORDS
 _TOMBSTONE = Kind.TOMBSTONE.value
 _DELETED = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
 _TRIMMED = trimmed_record(_DELETED, with_digest=False)
-# The operations of a replay name few keys, again and again.
+# A replay usually touches the same few keys repeatedly.
 _names = lru_cache(maxsize=4096)(latest_key)
 
 
@@ -74,22 +69,21 @@ def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> byt
 def with_values(
     rows: Rows, walk: Iterable[Match | None], read_ahead: int
 ) -> Iterator[Batch | None]:
-    """Yields the events of a walk in batches, with their values.
+    """Yields the events of a scan in batches of at most `read_ahead`, with their values.
 
-    Yields None now and then, as the walk does, so that other calls can run.
-    read_ahead: the most events in a batch.
+    Yields None periodically, so that other calls can run.
     """
     ahead = _ReadAhead(rows, read_ahead)
     run: list[Match] = []
     size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
-    room, value_bytes = ahead.room, ahead.value_bytes
-    for found in walk:
-        if found is not None:
-            run.append(found)
-            count = len(found[2])
+    capacity, value_bytes = ahead.capacity, ahead.value_bytes
+    for match in walk:
+        if match is not None:
+            run.append(match)
+            count = len(match[2])
             values_count += count
-            size_bytes += len(found[0]) + count * value_bytes
-            if len(run) < room and size_bytes < _BYTES_MAX and values_count < _VALUES_MAX:
+            size_bytes += len(match[0]) + count * value_bytes
+            if len(run) < capacity and size_bytes < _BYTES_MAX and values_count < _VALUES_MAX:
                 if values_count >= yield_at:
                     yield None
                     yield_at = values_count + YIELD_AFTER_ROWS
@@ -99,8 +93,8 @@ def with_values(
             yield run, values
             run = []
             size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
-            room, value_bytes = ahead.room, ahead.value_bytes
-        if found is None:
+            capacity, value_bytes = ahead.capacity, ahead.value_bytes
+        if match is None:
             yield None
     if run:
         values = yield from ahead.values(run, values_count)
@@ -111,31 +105,31 @@ class _ReadAhead:
     """Reads values in batches that are bounded in events and bytes."""
 
     def __init__(self, rows: Rows, events: int) -> None:
-        """events: the most events to read ahead."""
+        """`events` is the maximum number of events to read ahead."""
         self._rows = rows
         self._events = events
-        self.room = events
+        self.capacity = events
         """How many more events fit into the batch."""
-        # Unknown before the first one: it may fill a batch alone.
+        # Unknown until the first value is read, so assume that it fills a batch.
         self.value_bytes = _BYTES_MAX
-        """Average size of the latest values."""
+        """Average size of the most recently read values."""
 
     def values(
-        self, found: Sequence[Match], count: int
+        self, matches: Sequence[Match], count: int
     ) -> Generator[None, None, list[bytes | None]]:
-        """Returns the `count` values of these events' operations in order; None as in a Batch."""
-        self.room = self.room - len(found) or self._events
+        """Returns the `count` values of these events' operations, in order; see `Batch`."""
+        self.capacity = self.capacity - len(matches) or self._events
         # Inlined key_of_record: a replay does this for each operation.
         names, suffix = _names, record_suffix
         keys: list[bytes] = []
-        at_once = max(1, YIELD_AFTER_ROWS * len(found) // max(1, count))
-        for start in range(0, len(found), at_once):
+        chunk_size = max(1, YIELD_AFTER_ROWS * len(matches) // max(1, count))
+        for start in range(0, len(matches), chunk_size):
             if start:
                 yield
             keys += [
-                names(one.namespace, one.agent_id, one.key) + suffix(body.commit_ts, one.version)
-                for _, body, operations in found[start : start + at_once]
-                for one in operations
+                names(row.namespace, row.agent_id, row.key) + suffix(body.commit_ts, row.version)
+                for _, body, operations in matches[start : start + chunk_size]
+                for row in operations
             ]
         ordered = sorted(keys)
         values: dict[bytes, bytes] = {}

@@ -1,17 +1,17 @@
-"""Finds events: all of them, those of an agent, of a run, or those that name a cause.
+"""Finds events: all of them, or those of an agent, a run or a cause.
 
-An event row has no values; each is in the record of its version. The events of a fork are those of
-its ancestors up to the points of the forks, then its own. Levels (lineage.py) share no commit, so
+An event row holds no values; each value is in the record of its version. A fork's events are those
+of its ancestors up to the fork points, followed by its own. Lineage segments share no commit, so
 this is commit order.
 
-Long walks yield None now and then, so that other calls can run.
+Long scans yield None periodically, so that other calls can run.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
@@ -24,56 +24,48 @@ from statehouse_server.core.apply.retention.watermarks import (
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, namespace_key, number_of, run_key, u64
-from statehouse_server.core.model import Event
-from statehouse_server.storage.event_values import salt_of, value_of, with_values
+from statehouse_server.core.model import Event, EventBody, EventOperationRow
+from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
-from statehouse_server.storage.table_rows import YieldPoint, lost, rows_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from statehouse_server.core.model import EventBody, EventOperationRow
-    from statehouse_server.storage.event_values import Match
-    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-    from statehouse_server.storage.table_rows import Row, Rows
-
+from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, lost, rows_of
 
 _NO_GAP = (0, b"")
 
-_STRETCH_MAX = 256
-"""The most events of an agent to read in one way before choosing the cheaper way again."""
+_WINDOW_MAX = 256
+"""The most events of an agent to read before choosing again between lookups and a scan."""
 
 _FEW_COMMITS = 256
 
 _SAMPLE = 16
 _DENSE_COMMITS = 20
-"""Where _SAMPLE events of an agent lie within this many commits, all events there are read."""
+"""If _SAMPLE events of an agent fall within this many commits, scan all events there."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The operations that a reader wants to see."""
+    """The operations that a reader asked for."""
 
     namespace: str | None = None
     agents: dict[str, int] | None = None
-    """The agents, each with the last commit_ts that counts; None: all."""
+    """The last commit_ts in scope for each agent; None for all agents."""
     prefix: str = ""
     other_generations: tuple[tuple[str, int, int], ...] = ()
-    """Agents with earlier lives that do not count: those after one commit_ts, up to another."""
+    """Excluded generations: agent, start commit_ts (exclusive) and end commit_ts (inclusive)."""
     later_erasures: Collection[int] = ()
-    """The commits in which ancestors erased values after the fork left them."""
+    """The commits in which ancestors erased values after the fork point."""
 
-    def reach(self, rows: Rows) -> int:
-        """The last event in scope that is missing, or misses a value."""
+    def watermark(self, rows: Rows) -> int:
+        """Returns the last event in scope that was trimmed or lost a value."""
         if self.namespace is None:
             return watermark_of(rows, EVERYTHING).events
         if self.agents is None:
             return watermark_of(rows, namespace_key(self.namespace)).events
-        reaches = [
+        watermarks = [
             min(watermark_of(rows, agent_key(self.namespace, agent_id)).events, through)
             for agent_id, through in self.agents.items()
         ]
-        return max(reaches, default=0)
+        return max(watermarks, default=0)
 
     @property
     def everything(self) -> bool:
@@ -94,7 +86,9 @@ class Scope:
                 if through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace
             ]
             if self.other_generations:
-                rows = [row for row in rows if not self._is_of_other_life(row, body.commit_ts)]
+                rows = [
+                    row for row in rows if not self._is_of_other_generation(row, body.commit_ts)
+                ]
         elif not self.everything:
             rows = [
                 row
@@ -110,7 +104,7 @@ class Scope:
             ]
         return rows
 
-    def _is_of_other_life(self, row: EventOperationRow, commit_ts: int) -> bool:
+    def _is_of_other_generation(self, row: EventOperationRow, commit_ts: int) -> bool:
         return any(
             row.agent_id == agent_id and after < commit_ts <= through
             for agent_id, after, through in self.other_generations
@@ -145,20 +139,20 @@ class Events:
     # -- One event
 
     def row(self, commit_ts: int) -> bytes:
-        """Reads the row of an event, or of events folded up to it."""
+        """Reads the row of an event, or of the compacted range that ends with it."""
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
         if row is None:
             raise lost(commit_ts)
         return row
 
     def hash_at(self, commit_ts: int) -> bytes:
-        """Reads the hash of an event; commit_ts 0 has the first hash of the chain."""
+        """Reads the hash of an event; for commit_ts 0, the genesis hash."""
         return self.row(commit_ts)[:HASH_BYTES] if commit_ts else GENESIS
 
     def without_values(self, commit_ts: int) -> Event:
-        """Reads an event with all its operations, but empty values.
+        """Reads an event with all its operations, but no values.
 
-        Of a trimmed event only `trimmed_from` is left, and a time close to its own.
+        A trimmed event has only `trimmed_from` and an approximate timestamp.
         """
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
         if row is None or is_compacted_range(row):
@@ -170,27 +164,29 @@ class Events:
         """Reads the value that an operation wrote."""
         return value_of(self._rows, operation, commit_ts)
 
-    # -- Many
+    # -- Ranges of events
 
-    def scope(self, namespace: str | None, levels: Sequence[LineageSegment], prefix: str) -> Scope:
-        """The scope of an agent by its levels; without them, a namespace or everything."""
-        if not levels:
+    def scope(
+        self, namespace: str | None, segments: Sequence[LineageSegment], prefix: str
+    ) -> Scope:
+        """Returns the scope of an agent's segments; without any, of a namespace or everything."""
+        if not segments:
             if self._lineage.erasures:
-                raise RequestError(
-                    Reason.OVERLOADED, "values are being erased; try again in a moment"
-                )
+                raise RequestError(Reason.OVERLOADED, "values are being erased; try again shortly")
             return Scope(namespace, None, prefix)
-        # An agent that was removed may go on as a fork of its own fork: then it has two levels.
+        # A name that was reused for a fork of its own fork has two segments.
         agents: dict[str, int] = {}
         since: dict[str, int] = {}
         other_generations = []
-        for level in levels:
-            if level.agent_id in agents:
-                other_generations.append((level.agent_id, level.through, since[level.agent_id]))
-            agents.setdefault(level.agent_id, level.through)
-            since[level.agent_id] = level.since
+        for segment in segments:
+            if segment.agent_id in agents:
+                other_generations.append(
+                    (segment.agent_id, segment.through, since[segment.agent_id])
+                )
+            agents.setdefault(segment.agent_id, segment.through)
+            since[segment.agent_id] = segment.since
         other_generations += [
-            (one, 0, removed_at) for one, removed_at in since.items() if removed_at
+            (agent_id, 0, removed_at) for agent_id, removed_at in since.items() if removed_at
         ]
         return Scope(namespace, agents, prefix, tuple(other_generations))
 
@@ -203,21 +199,21 @@ class Events:
         read_ahead: int,
         complete: tuple[int, int] | None = None,
     ) -> Iterator[Event | None]:
-        """Yields the events in scope from a walk over rows.
+        """Yields the events in scope from a scan of event rows.
 
-        read_ahead: how many events to read at once. It yields None after each such batch: at that
-        moment no event is read ahead. complete: the range in which nothing may be missing, or
-        RequestError is raised; None: what was trimmed is left out.
+        Reads `read_ahead` events at a time, and yields None after each batch, when nothing is
+        buffered. If `complete` is a commit_ts range, trimmed history in it raises RequestError;
+        otherwise trimmed events are skipped.
         """
-        found = self._matches(walk, scope)
-        for run in with_values(self._rows, found, read_ahead):
+        matches = self._matches(walk, scope)
+        for run in with_values(self._rows, matches, read_ahead):
             if run is None:
                 yield None
                 continue
             ready = self._events(*run, with_proof)
             if complete:
                 ready = iter(events := list(ready))
-                # After reading, for history is trimmed meanwhile.
+                # Check after reading, because trimming runs concurrently.
                 self._require_complete(scope, *complete, events)
             yield from ready
             if read_ahead > 1:
@@ -228,15 +224,15 @@ class Events:
     def _require_complete(
         self, scope: Scope, first: int, last: int, events: Sequence[Event]
     ) -> None:
-        reach = scope.reach(self._rows)
-        if reach < first:
+        watermark = scope.watermark(self._rows)
+        if watermark < first:
             return
-        # Trimming leaves out events: of a few, it is quickly seen whether all are there.
+        # A short range is cheap to check for trimmed events directly.
         is_short = last - first < _FEW_COMMITS
         if not is_short or any(is_compacted_range(row) for _, row in self.linked(first, last)):
-            raise trimmed_events(reach + 1)
+            raise trimmed_events(watermark + 1)
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
-            raise trimmed_events(reach + 1)
+            raise trimmed_events(watermark + 1)
 
     def _matches(self, walk: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
         yield_point = YieldPoint()
@@ -251,17 +247,14 @@ class Events:
                 yield None
 
     def every(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
-        """Yields the rows of the events from first to last, inclusive.
-
-        Leaves out those that were trimmed.
-        """
+        """Yields the event rows from first to last, inclusive, skipping trimmed events."""
         walk = self._backward(first, last) if newest_first else self.linked(first, last)
         for _, row in walk:
             if not is_compacted_range(row):
                 yield row
 
     def linked(self, first: int, last: int) -> Iterator[Row]:
-        """Yields these rows with their keys, and those of folded events between them."""
+        """Yields the keys and rows from first to last, including compacted ranges."""
         expected = first
         if first > last:
             return
@@ -272,20 +265,20 @@ class Events:
                 yield from wanted
                 expected += len(wanted)
             else:
-                for found in wanted:
-                    expected = _next_after(*found, expected)
-                    yield found
+                for entry in wanted:
+                    expected = _next_after(*entry, expected)
+                    yield entry
                     if expected > last:
                         return
             if expected > last:
                 return
-            # Free them before the next are read: events may be large.
+            # Free them before reading the next batch: events may be large.
             del batch, wanted
         raise lost(expected)
 
     def _backward(self, first: int, last: int) -> Iterator[Row]:
-        fold = compacted_range_at(self._rows, last) if last else None
-        expected = last if fold is None else fold.first - 1
+        compacted = compacted_range_at(self._rows, last) if last else None
+        expected = last if compacted is None else compacted.first - 1
         for key, row in self._rows.backward(Table.EVENTS, u64(expected), b""):
             if expected < first:
                 return
@@ -299,57 +292,57 @@ class Events:
             raise lost(expected)
 
     def walk_agent(
-        self, levels: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
+        self, segments: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
     ) -> Iterator[bytes]:
-        """Yields the rows of the events that write to an agent, its ancestors' first.
+        """Yields the rows of the events that write to an agent or its ancestors.
 
-        Oldest first, it also yields the few other events between them where nearly all are the
-        agent's: reading all is cheaper there than looking up each. Those must exist, too.
+        In ascending order, where nearly all events are the agent's, it also yields the few others
+        between them: a scan is cheaper there than individual lookups.
         """
-        numbers = self.of_agent(levels, first, last, newest_first)
+        numbers = self.of_agent(segments, first, last, newest_first)
         if newest_first:
             yield from rows_of(self._rows, numbers, newest_first=True)
             return
-        stretch, after = _SAMPLE, 0
+        window, after = _SAMPLE, 0
         while sample := list(islice(numbers, _SAMPLE)):
             if len(sample) < _SAMPLE or sample[-1] - sample[0] >= _DENSE_COMMITS:
-                some = chain(sample, islice(numbers, _STRETCH_MAX - _SAMPLE))
-                yield from rows_of(self._rows, some, newest_first=False)
+                sparse = chain(sample, islice(numbers, _WINDOW_MAX - _SAMPLE))
+                yield from rows_of(self._rows, sparse, newest_first=False)
                 continue
-            # The end of a dense stretch is unknown: assume that it continues as long as it was.
+            # The end of a dense run is unknown, so double the window while it continues.
             if sample[0] - after > _DENSE_COMMITS - _SAMPLE:
-                stretch = _SAMPLE
-            stretch = min(2 * stretch, _STRETCH_MAX)
-            after = min(sample[0] + stretch - 1, last)
+                window = _SAMPLE
+            window = min(2 * window, _WINDOW_MAX)
+            after = min(sample[0] + window - 1, last)
             yield from self.every(sample[0], after)
-            numbers = self.of_agent(levels, after + 1, last)
+            numbers = self.of_agent(segments, after + 1, last)
 
     def walk_fork(
         self,
-        levels: Sequence[LineageSegment],
+        segments: Sequence[LineageSegment],
         erasures: Collection[int],
         first: int,
         last: int,
         newest_first: bool,
     ) -> Iterator[bytes]:
-        """As `walk_agent`, with the rows of its ancestors' later `erasures` in between."""
+        """Like `walk_agent`, interleaved with the rows of the ancestors' later `erasures`."""
         for commit_ts in sorted(erasures, reverse=newest_first):
             if newest_first:
-                yield from self.walk_agent(levels, commit_ts + 1, last, newest_first)
+                yield from self.walk_agent(segments, commit_ts + 1, last, newest_first)
                 last = commit_ts - 1
             else:
-                yield from self.walk_agent(levels, first, commit_ts - 1)
+                yield from self.walk_agent(segments, first, commit_ts - 1)
                 first = commit_ts + 1
             yield self.row(commit_ts)
-        yield from self.walk_agent(levels, first, last, newest_first)
+        yield from self.walk_agent(segments, first, last, newest_first)
 
     def of_agent(
-        self, levels: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
+        self, segments: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
     ) -> Iterator[int]:
-        """Yields the commit_ts of the events that write to an agent with these levels."""
-        for level in levels if newest_first else reversed(levels):
-            begin, end = max(first, level.since + 1), min(last, level.through)
-            yield from self._indexed(Table.AGENT_EVENTS, level.agent, begin, end, newest_first)
+        """Yields the commit_ts of each event that writes to these segments."""
+        for segment in segments if newest_first else reversed(segments):
+            begin, end = max(first, segment.since + 1), min(last, segment.through)
+            yield from self._indexed(Table.AGENT_EVENTS, segment.agent, begin, end, newest_first)
 
     def walk_run(
         self, namespace: str, run_id: str, first: int, last: int, newest_first: bool = False
@@ -372,49 +365,49 @@ class Events:
         if first > last:
             return
         if newest_first:
-            found = self._rows.backward(table, prefix + u64(last), prefix)
+            entries = self._rows.backward(table, prefix + u64(last), prefix)
         else:
-            found = chain.from_iterable(self._rows.batches(table, prefix + u64(first), prefix))
-        for key, _ in found:
+            entries = chain.from_iterable(self._rows.batches(table, prefix + u64(first), prefix))
+        for key, _ in entries:
             commit_ts = number_of(key)
             if not first <= commit_ts <= last:
                 return
             yield commit_ts
 
     def _events(
-        self, found: Sequence[Match], ahead: Sequence[bytes | None], with_proof: bool
+        self, matches: Sequence[Match], ahead: Sequence[bytes | None], with_proof: bool
     ) -> Iterator[Event]:
         end, before, previous = 0, 0, GENESIS
         read_all = None not in ahead
-        for row, body, operations in found:
+        for row, body, operations in matches:
             begin, end = end, end + len(operations)
             values: Sequence[bytes] = ahead[begin:end]  # type: ignore[assignment]  # see below
             commit_ts, chain_hash = body.commit_ts, row[:HASH_BYTES]
             if not read_all:
                 values = [
-                    self.value(one, commit_ts) if value is None else value
-                    for one, value in zip(operations, values, strict=True)
+                    self.value(operation, commit_ts) if value is None else value
+                    for operation, value in zip(operations, values, strict=True)
                 ]
             if not with_proof:
                 yield Event(body, operations, values, chain_hash)
                 continue
             gap = _NO_GAP
             if before != commit_ts - 1:
-                fold = compacted_range_at(self._rows, commit_ts)
-                previous = fold.previous_hash if fold else self.hash_at(commit_ts - 1)
-                fold = compacted_range_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
-                gap = (fold.first, fold.previous_hash) if fold else _NO_GAP
-            salts = [salt_of(self._rows, one, commit_ts) for one in operations]
+                compacted = compacted_range_at(self._rows, commit_ts)
+                previous = compacted.previous_hash if compacted else self.hash_at(commit_ts - 1)
+                compacted = compacted_range_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
+                gap = (compacted.first, compacted.previous_hash) if compacted else _NO_GAP
+            salts = [salt_of(self._rows, operation, commit_ts) for operation in operations]
             proof = previous, row[HASH_BYTES:], salts
             yield Event(body, operations, values, chain_hash, *proof, trimmed_before=gap)
             before, previous = commit_ts, chain_hash
 
 
 def _next_after(key: bytes, row: bytes, expected: int) -> int:
-    """Returns the event that must follow a row, which must have or cover the expected one."""
+    """Returns the commit_ts that follows a row, which must be or cover the expected event."""
     if key != u64(expected):
-        fold = decode_compacted_range(key, row) if is_compacted_range(row) else None
-        if fold is None or fold.first > expected:
+        compacted = decode_compacted_range(key, row) if is_compacted_range(row) else None
+        if compacted is None or compacted.first > expected:
             raise lost(expected)
-        expected = fold.last
+        expected = compacted.last
     return expected + 1

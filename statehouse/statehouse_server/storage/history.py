@@ -1,15 +1,14 @@
-"""Answers questions about the past: versions, blame, explanations, differences.
+"""History queries: versions, blame, explanations and diffs.
 
-All are walks over records and events, so they work for forks, too, and keep little in memory.
-
-Long walks yield None now and then, so that other calls can run.
+All of them scan records and events, so they work for forks too and use little memory. Long scans
+yield None periodically, so that other calls can run.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import structs
@@ -18,7 +17,18 @@ from statehouse_server.core import limits, system_records
 from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.keys import agent_key, terminated
-from statehouse_server.core.model import Context, Expectation, Kind, ReadRow, Record
+from statehouse_server.core.model import (
+    Context,
+    Event,
+    EventOperationRow,
+    Expectation,
+    KeyRange,
+    Kind,
+    Metadata,
+    Precondition,
+    ReadRow,
+    Record,
+)
 from statehouse_server.core.query_results import (
     DiffRow,
     ExplainedCommit,
@@ -26,26 +36,13 @@ from statehouse_server.core.query_results import (
     KeyBlame,
     VersionRow,
 )
+from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.erased_events import masked_event
-from statehouse_server.storage.mvcc.prefix_scan import PrefixScan, side_by_side
-from statehouse_server.storage.mvcc.records import masked
-from statehouse_server.storage.provenance import CauseSearch, FieldOrigins, merge_source
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan, join_by_key
+from statehouse_server.storage.mvcc.records import Records, VersionRef, masked
+from statehouse_server.storage.provenance import Cause, CauseSearch, FieldOrigins, merge_source
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from statehouse_server.core.model import (
-        Event,
-        EventOperationRow,
-        KeyRange,
-        Metadata,
-        Precondition,
-    )
-    from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-    from statehouse_server.storage.mvcc.records import Place, Records
-    from statehouse_server.storage.provenance import Cause
 
 _VERSION = Expectation.VERSION.value
 _FIELD_OVERHEAD_BYTES = 64
@@ -53,10 +50,10 @@ _FIELD_OVERHEAD_BYTES = 64
 _TRANSACTIONS_MAX = 1024
 
 _RANGE_KEYS_MAX = 100
-"""Keys of one list that an explanation names."""
+"""The most keys that an explanation lists for one range read."""
 
 _VALUES_MAX = 16
-"""Values shown of a commit that is a cause as a whole."""
+"""The most values shown for a commit that is a cause as a whole."""
 
 _Names = tuple[str, str, str]
 """namespace, agent, key"""
@@ -64,7 +61,8 @@ _Names = tuple[str, str, str]
 _Setter = tuple[int, int, int, str]
 """A version that may have set a field: version, commit_ts, committed_at_us, agent.
 
-Without its value: there may be as many versions as fields."""
+The value is left out because there may be as many versions as fields.
+"""
 
 
 class History:
@@ -88,26 +86,26 @@ class History:
         newest_first: bool,
         generation_at: int,
     ) -> Iterator[VersionRow]:
-        """Yields the versions from first to last, inclusive, as of `generation_at`."""
-        levels = self._lineage.last_levels(namespace, agent_id, generation_at)
-        for record, writer in self._made(levels, key, first, last, newest_first):
+        """Yields the versions from first to last, inclusive, in the generation at that point."""
+        segments = self._lineage.event_segments(namespace, agent_id, generation_at)
+        for record, writer in self._records_of(segments, key, first, last, newest_first):
             yield self._version_row(record, writer)
 
-    def _made(
-        self, levels: list[LineageSegment], key: str, first: int, last: int, newest_first: bool
+    def _records_of(
+        self, segments: list[LineageSegment], key: str, first: int, last: int, newest_first: bool
     ) -> Iterator[tuple[Record, str]]:
         """Yields those versions, each with the agent that it was written to."""
-        for level in levels if newest_first else reversed(levels):
-            prefix = level.agent + terminated(key)
-            # A fork has no earlier life: what it held then is not what it began with.
-            since = level.since if len(levels) > 1 else 0
-            begin, end = max(first, since + 1), min(last, level.through)
+        for segment in segments if newest_first else reversed(segments):
+            prefix = segment.agent + terminated(key)
+            # A fork's history is its parent's, not that of an earlier agent with its name.
+            since = segment.since if len(segments) > 1 else 0
+            begin, end = max(first, since + 1), min(last, segment.through)
             self._records.check_gap(prefix, end)
-            for place in self._records.walk(prefix, begin, end, newest_first):
-                if place[1][1] <= since:
-                    continue  # It stands for trimmed versions of an earlier generation.
-                yield self._records.record_or_trimmed(key, masked(place, level)), level.agent_id
-                self._records.check_gap(prefix, place[1][1] - 1)
+            for ref in self._records.walk(prefix, begin, end, newest_first):
+                if ref[1][1] <= since:
+                    continue  # A marker for trimmed versions of an earlier generation.
+                yield self._records.record_or_trimmed(key, masked(ref, segment)), segment.agent_id
+                self._records.check_gap(prefix, ref[1][1] - 1)
 
     def _version_row(self, record: Record, writer: str) -> VersionRow:
         return VersionRow(record, writer, *self._transaction(record.commit_ts))
@@ -128,36 +126,38 @@ class History:
         self, namespace: str, agent_id: str, prefix: str, at: int, fields: bool
     ) -> Iterator[KeyBlame | None]:
         """Yields each live key with the commit that set it, and those that set its fields."""
-        for found in self._records.live(namespace, agent_id, PrefixScan(prefix), at):
-            if found is None:
+        for entry in self._records.live(namespace, agent_id, PrefixScan(prefix), at):
+            if entry is None:
                 yield None
                 continue
-            key, (row_prefix, _, _) = found
-            record = self._records.record(key, found[1])
+            key, (row_prefix, _, _) = entry
+            record = self._records.record(key, entry[1])
             writer = self._writer(namespace, agent_id, row_prefix, at)
             blamed: list[FieldBlame] = []
             if fields:
                 origins = FieldOrigins(record.kind, record.value, _setter(record, writer))
-                levels = self._lineage.levels(namespace, agent_id, at)
-                yield from self._find_origins(origins, levels, record)
+                segments = self._lineage.segments(namespace, agent_id, at)
+                yield from self._find_origins(origins, segments, record)
                 yield from self._with_commits(key, origins, blamed)
             yield KeyBlame(self._version_row(record, writer), tuple(blamed))
 
     def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
-        levels = self._lineage.levels(namespace, agent_id, at)
-        return next(one.agent_id for one in levels if row_prefix.startswith(one.agent))
+        segments = self._lineage.segments(namespace, agent_id, at)
+        return next(
+            segment.agent_id for segment in segments if row_prefix.startswith(segment.agent)
+        )
 
     def _find_origins(
-        self, origins: FieldOrigins[_Setter], levels: list[LineageSegment], newest: Record
+        self, origins: FieldOrigins[_Setter], segments: list[LineageSegment], newest: Record
     ) -> Iterator[None]:
         """Compares older versions of a key until the origin of each field is known."""
         if origins.complete:
             return
         yield_point = YieldPoint()
-        # The removal before this life deleted the key.
-        first = levels[0].since + 1 if len(levels) == 1 else 1
-        made = self._made(levels, newest.key, first, newest.commit_ts, True)
-        for record, writer in made:
+        # The removal that preceded this generation deleted the key.
+        first = segments[0].since + 1 if len(segments) == 1 else 1
+        versions = self._records_of(segments, newest.key, first, newest.commit_ts, True)
+        for record, writer in versions:
             if record.version >= newest.version:
                 continue
             origins.add_older(record.kind, record.value, _setter(record, writer))
@@ -193,18 +193,18 @@ class History:
         agent_id: str,
         key: str,
         at: int,
-        place: Place,
+        ref: VersionRef,
         limit: int,
         sees: Callable[[str, str], bool],
     ) -> Iterator[ExplainedCommit | None]:
-        """Yields the commits that led to the version at `place`, at most `limit`.
+        """Yields at most `limit` commits that led to the version `ref`.
 
-        at: a moment when the agent had this version. sees: whether to look into an agent only
-        because a commit says that it was merged, which any client may write.
+        `at` is a commit_ts at which the agent had this version. `sees` decides whether to follow
+        merge metadata into another agent, since any client may write such metadata.
         """
-        start = place[1][1]
+        start = ref[1][1]
         shown = self._writers(namespace, agent_id, key, at)
-        levels = self._lineage.last_levels(namespace, agent_id, at)
+        segments = self._lineage.event_segments(namespace, agent_id, at)
         search = CauseSearch(start, key, limit)
         while (cause := search.next()) is not None:
             event = self._events.without_values(cause.commit_ts)
@@ -221,14 +221,16 @@ class History:
             source = merge_source(event.metadata)
             if source is not None and _is_shown(event, shown):
                 shown |= self._writers(namespace, source.agent_id, key, source.commit_ts)
-            event = masked_event(self._with_values(event, shown, cause), levels)
+            event = masked_event(self._with_values(event, shown, cause), segments)
             yield ExplainedCommit(event, tuple(reads), cause.distance)
 
     def _writers(self, namespace: str, agent_id: str, key: str, at: int) -> dict[_Names, int]:
-        """Returns where versions of a key may lie, each with the last commit_ts that counts."""
-        levels = self._lineage.last_levels(namespace, agent_id, at)
-        # An agent that goes on as a fork of its own fork has two levels: the later one counts.
-        return {(namespace, level.agent_id, key): level.through for level in reversed(levels)}
+        """Returns the agents that may store versions of a key, each with its last commit_ts."""
+        segments = self._lineage.event_segments(namespace, agent_id, at)
+        # A name that was reused for a fork of its own fork has two segments: use the later one.
+        return {
+            (namespace, segment.agent_id, key): segment.through for segment in reversed(segments)
+        }
 
     def _reads(self, event: Event) -> Iterator[ReadRow]:
         """Yields the versions that the transaction had read."""
@@ -240,38 +242,50 @@ class History:
             if precondition.number:
                 commit_ts = self._read_at(names, precondition.number, event.commit_ts - 1)
             yield ReadRow(*names, precondition.number, commit_ts)
-        for one in event.body.ranges:
-            with suppress(RequestError):  # What was read then is no longer kept.
-                yield from islice(self._read_within(one), _RANGE_KEYS_MAX)
+        for key_range in event.body.ranges:
+            with suppress(RequestError):  # That state was trimmed.
+                yield from islice(self._read_within(key_range), _RANGE_KEYS_MAX)
 
     def _read_at(self, names: _Names, version: int, at: int) -> int:
         """Returns the commit_ts of a version that was the latest at `at`; 0: it was trimmed."""
         namespace, agent_id, _ = names
-        if self._lineage.removals and not self._lineage.life(agent_key(namespace, agent_id), at):
-            # A removal had deleted it. The agent may have become a fork since, with a past.
+        if self._lineage.removals and not self._lineage.generation_at(
+            agent_key(namespace, agent_id), at
+        ):
+            # A removal had deleted it. The name may since have been reused for a fork with a
+            # history.
             commit_ts, latest = self._lineage.removal(namespace, agent_id, at)
             return commit_ts if latest == version else 0
-        place = self._records.place_or_trimmed(*names, at)
-        # What stands for trimmed versions is the first of them.
-        return place[1][1] if place is not None and place[1][0] == version else 0
+        ref = self._records.locate_or_trimmed(*names, at)
+        # A marker for trimmed versions has the number of the first of them.
+        return ref[1][1] if ref is not None and ref[1][0] == version else 0
 
-    def _read_within(self, one: KeyRange) -> Iterator[ReadRow]:
-        """Yields the versions that a list had found."""
-        if self._lineage.life(agent_key(one.namespace, one.agent_id), one.commit_ts) is None:
-            return  # It may have become a fork since, with a past.
-        stretch = PrefixScan(one.prefix, one.after, one.reverse)
-        for found in self._records.live(one.namespace, one.agent_id, stretch, one.commit_ts):
-            if found is None:
+    def _read_within(self, key_range: KeyRange) -> Iterator[ReadRow]:
+        """Yields the versions that a range read returned."""
+        if (
+            self._lineage.generation_at(
+                agent_key(key_range.namespace, key_range.agent_id), key_range.commit_ts
+            )
+            is None
+        ):
+            return  # The name may since have been reused for a fork.
+        scan = PrefixScan(key_range.prefix, key_range.after, key_range.reverse)
+        for entry in self._records.live(
+            key_range.namespace, key_range.agent_id, scan, key_range.commit_ts
+        ):
+            if entry is None:
                 continue
-            key, (_, (version, commit_ts, _, _), _) = found
-            if one.last and (key < one.last if one.reverse else key > one.last):
+            key, (_, (version, commit_ts, _, _), _) = entry
+            if key_range.last and (
+                key < key_range.last if key_range.reverse else key > key_range.last
+            ):
                 return
-            yield ReadRow(one.namespace, one.agent_id, key, version, commit_ts)
+            yield ReadRow(key_range.namespace, key_range.agent_id, key, version, commit_ts)
 
     def _merged(
         self, event: Event, cause: Cause, sees: Callable[[str, str], bool]
     ) -> Iterator[ReadRow]:
-        """Yields the versions in the source that a merge brought over, of the keys that count."""
+        """Yields the source versions that a merge copied, limited to the keys of `cause`."""
         source = merge_source(event.metadata)
         if source is None or source.commit_ts >= event.commit_ts:
             return
@@ -283,13 +297,13 @@ class History:
                 continue
             if not sees(*names[:2]):
                 continue
-            place = self._records.place_or_trimmed(*names, source.commit_ts)
-            if place is not None and place[1][2] != TRIMMED:
-                version, commit_ts, _, _ = place[1]
+            ref = self._records.locate_or_trimmed(*names, source.commit_ts)
+            if ref is not None and ref[1][2] != TRIMMED:
+                version, commit_ts, _, _ = ref[1]
                 yield ReadRow(*names, version, commit_ts)
 
     def _with_values(self, event: Event, shown: dict[_Names, int], cause: Cause) -> Event:
-        """Adds the values of marks, of the explained key, and of what led to a later commit."""
+        """Adds the values of system records, the explained key, and keys that were read later."""
         counted = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
         values = [
             self._value(row, event.commit_ts)
@@ -303,7 +317,7 @@ class History:
 
     def _value(self, row: EventOperationRow, commit_ts: int) -> bytes:
         if self._lineage.erasures:
-            self._lineage.refuse_erased(agent_key(row.namespace, row.agent_id))
+            self._lineage.reject_if_erasing(agent_key(row.namespace, row.agent_id))
         return self._events.value(row, commit_ts)
 
     def with_context(
@@ -317,20 +331,20 @@ class History:
             context = Context(
                 tuple(self._reads(event)) if reads else (),
                 event.body.ranges if reads else (),
-                [self._before(event, place) for place in range(len(event.rows))] if before else (),
+                [self._before(event, index) for index in range(len(event.rows))] if before else (),
             )
             yield structs.replace(event, context=context)
 
-    def _before(self, event: Event, place: int) -> Record | None:
-        """Returns what the key of an operation held before it."""
-        row = event.rows[place]
+    def _before(self, event: Event, index: int) -> Record | None:
+        """Returns the record that an operation replaced."""
+        row = event.rows[index]
         if system_records.is_system_record(row.agent_id, row.key):
             return None
-        for earlier in reversed(range(place)):
+        for earlier in reversed(range(index)):
             if _names(event.rows[earlier]) == _names(row):
                 return _written_record(event, earlier)
-        held = self._records.place_or_trimmed(*_names(row), event.commit_ts - 1)
-        return None if held is None else self._records.record_or_trimmed(row.key, held)
+        ref = self._records.locate_or_trimmed(*_names(row), event.commit_ts - 1)
+        return None if ref is None else self._records.record_or_trimmed(row.key, ref)
 
     # -- Differences
 
@@ -349,21 +363,25 @@ class History:
             self._records.live(namespace, other_agent_id, PrefixScan(prefix), b),
         )
         yield_point = YieldPoint()
-        for found in side_by_side(*sides):
-            if found is None:
+        for entry in join_by_key(*sides):
+            if entry is None:
                 yield None
                 continue
-            key, here, there = found
+            key, here, there = entry
             if here is not None and there is not None and _same_commit(here, there):
                 if yield_point.due():
                     yield None
                 continue
-            one = None if here is None else self._records.record(key, here)
-            two = None if there is None else self._records.record(key, there)
-            if one is None or two is None or (one.kind, one.value) != (two.kind, two.value):
+            left = None if here is None else self._records.record(key, here)
+            right = None if there is None else self._records.record(key, there)
+            if (
+                left is None
+                or right is None
+                or (left.kind, left.value) != (right.kind, right.value)
+            ):
                 yield_point.reset()
-                yield DiffRow(key, one, two)
-            elif yield_point.due(len(one.value) + len(two.value)):
+                yield DiffRow(key, left, right)
+            elif yield_point.due(len(left.value) + len(right.value)):
                 yield None
 
 
@@ -371,7 +389,7 @@ def _too_many_fields(key: str, size_bytes: int) -> RequestError:
     maximum = limits.BLAME_BYTES_MAX
     return RequestError(
         Reason.TOO_LARGE,
-        f"key {key!r} has too many fields to say who set each (blame_bytes_max = {maximum}); ask "
+        f"key {key!r} has too many fields for per-field blame (blame_bytes_max = {maximum}); ask "
         "without fields",
         limit=LimitExceeded("blame_bytes_max", maximum, size_bytes),
     )
@@ -381,9 +399,9 @@ def _names(row: EventOperationRow | Precondition) -> _Names:
     return row.namespace, row.agent_id, row.key
 
 
-def _written_record(event: Event, place: int) -> Record:
+def _written_record(event: Event, index: int) -> Record:
     """Returns the version that one operation of an event wrote."""
-    row, value = event.rows[place], event.values[place]
+    row, value = event.rows[index], event.values[index]
     record = Record(row.key, row.kind, value, row.version, event.commit_ts, event.committed_at_us)
     if value is ERASED or value is TRIMMED_VALUE:
         flags = {"erased": value is ERASED, "trimmed": value is TRIMMED_VALUE}
@@ -399,6 +417,6 @@ def _setter(record: Record, writer: str) -> _Setter:
     return record.version, record.commit_ts, record.committed_at_us, writer
 
 
-def _same_commit(here: Place, there: Place) -> bool:
+def _same_commit(here: VersionRef, there: VersionRef) -> bool:
     """Whether both sides have the same version of the same record."""
     return here[0] == there[0] and here[1][:2] == there[1][:2]

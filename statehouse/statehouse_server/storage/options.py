@@ -1,4 +1,4 @@
-"""Sets the options of RocksDB."""
+"""RocksDB options."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 _BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
 
-# Tables that are scanned, or asked only for existing rows: filters would be useless.
+# These tables are only scanned or asked for existing rows, so Bloom filters would not help.
 _NEVER_MISSED = (
     Table.EVENTS,
     Table.AGENT_EVENTS,
@@ -54,7 +54,7 @@ class Sizes(NamedTuple):
     compaction_bytes: int
     file_bytes: int
     base_level_bytes: int
-    """Of the level below level 0, which is often compacted as a whole."""
+    """The size of the first level below level 0, which is often compacted as a whole."""
 
     @classmethod
     def within(cls, reserve_bytes: int) -> Sizes:
@@ -63,17 +63,17 @@ class Sizes(NamedTuple):
         return cls(size_bytes, file_bytes, min(size_bytes, _BASE_LEVEL_BYTES_MAX))
 
 
-def database(create: bool, *, create_tables: bool) -> Options:
-    """Options of the whole database; memory is bounded, however large the database is.
+def database(create: bool) -> Options:
+    """Returns the database-wide options, which bound memory use regardless of database size.
 
-    One bound covers the write buffers of all tables, and so the log that a start reads; one cache
-    and a number of open files are the rest. Two background jobs, a flush and a compaction, leave
-    processors to others. bytes_per_sync spreads their writes: a node must not stall, nor wait in
-    `sync`, while the kernel writes out a gigabyte.
+    One limit covers the write buffers of all tables, and thus the WAL replayed at startup; the
+    caches and the number of open files bound the rest. Two background jobs, a flush and a
+    compaction, leave CPU for requests. bytes_per_sync spreads out their writes, so that a node does
+    not stall while the kernel writes back a gigabyte.
     """
     options = Options(raw_mode=True)
     options.create_if_missing(create)
-    options.create_missing_column_families(create_tables)
+    options.create_missing_column_families(create)
     options.set_error_if_exists(create)
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     options.set_atomic_flush(True)
@@ -92,10 +92,10 @@ def database(create: bool, *, create_tables: bool) -> Options:
     return options
 
 
-# One cache for all tables. RocksDB splits its usual cache into many shards, and a block larger than
-# a shard is read again for each get: the filter of a large file. This kind has few shards.
+# One cache for all tables. RocksDB's default cache has many shards, and a block larger than a
+# shard, such as the filter of a large file, is read again for every get. This type has few shards.
 _cache = Cache.new_hyper_clock_cache(_CACHE_BYTES, 0)
-# Few keys get most reads, and a block has thirty rows for each of them: cache rows, too.
+# A few keys get most reads, and each takes a whole block of about thirty rows: cache rows too.
 _row_cache = Cache(_ROW_CACHE_BYTES)
 
 
@@ -115,9 +115,9 @@ def table(which: Table, sizes: Sizes) -> Options:
 
 
 def _block_options(table: Table) -> BlockBasedOptions:
-    """Options of files: indexes and filters are split into small blocks in the cache.
+    """Returns SST options with indexes and filters partitioned into small cached blocks.
 
-    In one piece each would take megabytes, and evict rows whenever it is read.
+    Unpartitioned, each would take megabytes and evict data blocks whenever it is read.
     """
     blocks = BlockBasedOptions()
     blocks.set_block_cache(_cache)

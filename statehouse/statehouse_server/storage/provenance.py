@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from statehouse_server.core.model import Kind
-
-if TYPE_CHECKING:
-    from typing import Final
-
-    from statehouse_server.core.model import Metadata
-
+from statehouse_server.core.model import Kind, Metadata
 
 Version = TypeVar("Version")
 
@@ -24,7 +18,7 @@ _encode_sorted = msgspec.json.Encoder(order="sorted").encode
 
 
 def fields_of(kind: int, value: bytes) -> dict[str, bytes] | None:
-    """Returns the JSON text of each top-level field, in order; None if this is no JSON object."""
+    """Returns the JSON text of each top-level field, in order; None if not a JSON object."""
     if kind != _JSON:
         return None
     try:
@@ -33,39 +27,39 @@ def fields_of(kind: int, value: bytes) -> dict[str, bytes] | None:
         return None
 
 
-def same(one: bytes, other: bytes) -> bool:
+def same(text: bytes, other: bytes) -> bool:
     """Compares two JSON texts by their values."""
-    if one == other:
+    if text == other:
         return True
     try:
-        return _encode_sorted(_decode(one)) == _encode_sorted(_decode(other))
+        return _encode_sorted(_decode(text)) == _encode_sorted(_decode(other))
     except _UNREADABLE:
         return False
 
 
 class FieldOrigins(Generic[Version]):
-    """Finds the version that set each field of a value; feed it the older versions one by one."""
+    """Finds the version that set each field of a value, given older versions newest first."""
 
     def __init__(self, kind: int, value: bytes, version: Version) -> None:
         self._value = value
         self._fields = fields_of(kind, value) or {}
-        self._open = dict(self._fields)
+        self._unresolved = dict(self._fields)
         self._oldest = version
         self._set_by: dict[str, Version] = {}
 
     @property
     def complete(self) -> bool:
-        """Whether older versions can add nothing."""
-        return not self._open
+        """Whether the origin of every field is known."""
+        return not self._unresolved
 
     def add_older(self, kind: int, value: bytes, version: Version) -> None:
         """Compares with the version before the last one given."""
         if kind != _JSON or value != self._value:
             older = fields_of(kind, value) or {}
-            for name, text in list(self._open.items()):
+            for name, text in list(self._unresolved.items()):
                 if name not in older or not same(text, older[name]):
                     self._set_by[name] = self._oldest
-                    del self._open[name]
+                    del self._unresolved[name]
         self._oldest = version
 
     def result(self) -> list[tuple[str, Version]]:
@@ -74,7 +68,7 @@ class FieldOrigins(Generic[Version]):
 
 
 _KEYS_MAX: Final = 16
-"""Keys remembered for one commit; with more, all that it wrote count."""
+"""The most keys tracked for one commit; beyond that, all its writes are considered."""
 
 
 class Cause(NamedTuple):
@@ -83,66 +77,68 @@ class Cause(NamedTuple):
     commit_ts: int
     distance: int
     keys: frozenset[str]
-    """The keys that later commits had read of it; empty: all that it wrote counts."""
+    """The keys that later commits read from it; empty for all that it wrote."""
 
 
 class CauseSearch:
-    """Walks from one commit back to its causes: nearest first, each commit once."""
+    """Breadth-first search from one commit back through its causes."""
 
     def __init__(self, start: int, key: str, limit: int) -> None:
-        """limit: the most commits that `next` returns."""
-        self._room = limit
+        """`limit` is the most commits that `next` returns."""
+        self._remaining = limit
         self._known = {start}
-        self._here: list[tuple[int, frozenset[str]]] = [(start, frozenset([key]))]
-        self._beyond: dict[int, set[str] | None] = {}
+        self._frontier: list[tuple[int, frozenset[str]]] = [(start, frozenset([key]))]
+        self._next_frontier: dict[int, set[str] | None] = {}
         self._distance = 0
 
     def next(self) -> Cause | None:
         """Returns the next commit; None at the end."""
-        if not self._room:
+        if not self._remaining:
             return None
-        if not self._here:
-            # The latest commits of one distance come first; there is room for no others.
-            self._prune(self._room)
-            self._here = [(ts, frozenset(keys or ())) for ts, keys in sorted(self._beyond.items())]
-            if not self._here:
+        if not self._frontier:
+            # Within one distance the latest commits come first; drop those beyond the limit.
+            self._prune(self._remaining)
+            self._frontier = [
+                (ts, frozenset(keys or ())) for ts, keys in sorted(self._next_frontier.items())
+            ]
+            if not self._frontier:
                 return None
-            self._known.update(self._beyond)
-            self._beyond = {}
+            self._known.update(self._next_frontier)
+            self._next_frontier = {}
             self._distance += 1
-        self._room -= 1
-        commit_ts, keys = self._here.pop()
+        self._remaining -= 1
+        commit_ts, keys = self._frontier.pop()
         return Cause(commit_ts, self._distance, keys)
 
     def add(self, commit_ts: int, key: str | None = None) -> None:
-        """Adds a cause of the commit returned last; key: what had been read, None: everything."""
+        """Adds a cause of the last returned commit; `key` is what was read, None for all."""
         if commit_ts in self._known:
             return
-        keys = self._beyond.setdefault(commit_ts, set())
+        keys = self._next_frontier.setdefault(commit_ts, set())
         if keys is not None:
             if key is None or len(keys) == _KEYS_MAX:
-                self._beyond[commit_ts] = None
+                self._next_frontier[commit_ts] = None
             else:
                 keys.add(key)
-        if len(self._beyond) > 2 * self._room:
-            self._prune(self._room)
+        if len(self._next_frontier) > 2 * self._remaining:
+            self._prune(self._remaining)
 
     def _prune(self, count: int) -> None:
-        newest = sorted(self._beyond)[-count:] if count else []
-        self._beyond = {commit_ts: self._beyond[commit_ts] for commit_ts in newest}
+        newest = sorted(self._next_frontier)[-count:] if count else []
+        self._next_frontier = {commit_ts: self._next_frontier[commit_ts] for commit_ts in newest}
 
 
 class MergeSource(NamedTuple):
-    """The state that a merge brought over."""
+    """The state that a merge read its changes from."""
 
     agent_id: str
     commit_ts: int
 
 
 def merge_source(metadata: Metadata) -> MergeSource | None:
-    """Reads what a merge says about its source; None for other commits.
+    """Reads a merge's source from commit metadata; None for other commits.
 
-    Any client may write such metadata: the caller must check that the point lies in the past.
+    Any client may write such metadata: the caller must check that the point is in the past.
     """
     extra = dict(metadata.extra)
     agent_id, point = extra.get("merge.source", ""), extra.get("merge.source_ts", "")

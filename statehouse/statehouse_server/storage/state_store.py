@@ -1,22 +1,23 @@
-"""Keeps a node's replicated state: consensus applies to it, copies and replaces it.
+"""The replicated state machine: consensus applies entries to it, checkpoints and replaces it.
 
-Each apply is one batch: rows of transactions together with the position, the end of history and the
-configuration. So after a crash the database itself has its position. Consensus calls from the raft
-thread; `view`, `head` and `position` may be called from any thread.
+Each apply is one atomic write batch holding the transactions' rows, the applied position, the head
+and the configuration, so the database knows its own position after a crash. Consensus calls from
+the Raft thread; `view`, `head` and `position` may be called from any thread.
 """
 
 from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from secrets import token_bytes
 from threading import Lock
-from typing import TYPE_CHECKING
 
 import msgspec
-from statehouse_cluster.interfaces import Position, SnapshotRejectedError
+from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
 
 from statehouse_server.core import codec, feature_levels, limits
 from statehouse_server.core.apply.engine import Engine, batches
@@ -24,27 +25,19 @@ from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.codec import Group, Head, State
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import META_CONFIGURATION, META_STATE, Table
+from statehouse_server.core.model import Answer, Origin
 from statehouse_server.core.system_records.access import Access
+from statehouse_server.core.view import LeaseChange
 from statehouse_server.storage import compaction
 from statehouse_server.storage.compaction import KeyRange
+from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.directory import StoreDirectory, sync_tree
-from statehouse_server.storage.files.migration import migrate
 from statehouse_server.storage.files.opening import make_database, open_database, read_state
+from statehouse_server.storage.integrity.verified_reads import Proven
 from statehouse_server.storage.mvcc.erasures import erased_prefixes
 from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 from statehouse_server.storage.table_rows import EngineView, StoreFailedError, StoreOpenError
 from statehouse_server.storage.views import StateView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from statehouse_cluster.interfaces import Entry
-
-    from statehouse_server.core.model import Answer, Origin
-    from statehouse_server.core.view import LeaseChange
-    from statehouse_server.storage.database import Database
-    from statehouse_server.storage.integrity.verified_reads import Proven
 
 _TRIMMED_TABLES = (
     Table.RECORDS,
@@ -58,10 +51,10 @@ _TRIMMED_TABLES = (
     Table.PINS,
     Table.TIMES,
 )
-"""Those that free the most space come first."""
+"""Ordered by how much space a compaction typically frees."""
 _FLUSH_PAUSE_S = 0.02
 _ERASED_RANGES_MAX = 256
-"""With more, the whole table is compacted."""
+"""With more ranges than this, the whole table is compacted."""
 
 
 class StateStore:
@@ -80,8 +73,8 @@ class StateStore:
     ) -> None:
         """Opens or creates the store in `directory`. Raises StoreOpenError.
 
-        now_us: UTC microseconds, to stamp the groups of this node. reserve_bytes: the disk space
-        that a compaction can count on.
+        `now_us` returns UTC microseconds for the groups that this node builds. `reserve_bytes` is
+        the disk space reserved for compactions.
         """
         self._reserve_bytes = reserve_bytes
         self._random_bytes = random_bytes
@@ -95,9 +88,6 @@ class StateStore:
         self._on_leases: Callable[[list[LeaseChange]], None] = lambda changes: None
         if not self._directory.ready:
             make_database(self._directory)
-        if self._directory.is_outdated:
-            migrate(self._directory.database, self._directory.durable_index)
-            self._directory.mark_migrated()
         self._database, self._state, self._configuration = open_database(
             self._directory.database, self._directory.durable_index, reserve_bytes
         )
@@ -106,31 +96,31 @@ class StateStore:
         self._proven: set[Proven] = set()
         self._access = Access()
         self.trimming_s = 0.0
-        """How long the last step of trimming took."""
+        """Duration of the last trim step, in seconds."""
         self.trimmed_bytes = 0
-        """About how much was trimmed since the store was opened, before compression."""
+        """Estimated uncompressed bytes trimmed since the store was opened."""
 
     def on_failure(self, call: Callable[[StoreFailedError], None]) -> None:
-        """Sets a function to call with each failure of the database, also of reads.
+        """Sets a callback for every database failure, including failed reads.
 
-        It runs on the failing thread, before the failure is raised there.
+        It runs on the failing thread, before the exception is raised there.
         """
         self._on_failure = call
         self._database.on_failure(call)
 
     def on_leases(self, call: Callable[[list[LeaseChange]], None]) -> None:
-        """Sets a function to call on the raft thread with leases that were renewed or ended."""
+        """Sets a callback for renewed and ended leases; it runs on the Raft thread."""
         self._on_leases = call
 
     def correct_clock(self, excess_us: Callable[[], int]) -> None:
-        """Sets a function that says how far the clock for groups is ahead; 0: not known to be."""
+        """Sets a function that returns how far the local clock is ahead; 0 if unknown."""
         self._excess_us = excess_us
 
     # -- For readers
 
     @property
     def origin(self) -> Origin:
-        """Where the history comes from."""
+        """The cluster from which this history was restored or recovered."""
         return self._state.origin
 
     @property
@@ -147,20 +137,20 @@ class StateStore:
         return StateView(database, head, database.release, *caches)
 
     def access(self) -> Access:
-        """Who may do what now; the same object until that changes. For one thread only."""
+        """Returns the users and roles; the same object until they change. Not thread-safe."""
         if self._access.changed_at != self._state.head.access[0]:
             with self.view() as view:
                 self._access = view.access_since(self._access)
         return self._access
 
     def copy(self, directory: Path) -> Head:
-        """Copies the state in use to the new `directory`, in seconds; returns where it ends.
+        """Writes a checkpoint to the new `directory` and returns its head. May take seconds.
 
-        Raises NotEnoughSpaceError if the disk cannot take the rows that are only in memory.
+        Raises NotEnoughSpaceError if the disk has no space to flush the memtables.
         """
         with self._retained() as database:
             compaction.require_space(database, sum(database.wal_files().values()))
-            # The checkpoint would flush what is in memory, and block the interpreter meanwhile.
+            # Otherwise the checkpoint would flush the memtables while holding the GIL.
             database.begin_flush()
             while database.is_flushing():
                 time.sleep(_FLUSH_PAUSE_S)
@@ -187,7 +177,7 @@ class StateStore:
 
     @property
     def erased_through(self) -> int:
-        """The commit_ts of the last erasure whose values are in no file of this node."""
+        """The commit_ts of the last erasure whose values are gone from this node's files."""
         return self._directory.erased_through
 
     def size_bytes(self) -> int:
@@ -195,10 +185,10 @@ class StateStore:
         return self._database.size_bytes()
 
     def compact_erased(self, after: int) -> set[Path]:
-        """Compacts the ranges of the completed erasures after this commit_ts; takes long.
+        """Compacts the key ranges of the erasures completed after this commit_ts. Slow.
 
-        Returns the files that may hold erased values until they are deleted: see `still_on_disk`.
-        Raises CompactionError.
+        Returns the files that may contain erased values until they are deleted; see
+        `still_on_disk`. Raises CompactionError.
         """
         with self._retained() as database:
             prefixes = erased_prefixes(database, after)
@@ -210,7 +200,7 @@ class StateStore:
             return logs | database.obsolete_files() | self._directory.others
 
     def compact_trimmed(self) -> set[Path]:
-        """As `compact_erased`, for all rows that retention has trimmed."""
+        """Like `compact_erased`, for all rows that retention has trimmed."""
         with self._retained() as database:
             compaction.flush(database)
             for table in _TRIMMED_TABLES:
@@ -223,17 +213,17 @@ class StateStore:
             database.purge_obsolete_files()
 
     def still_on_disk(self, files: set[Path]) -> set[Path]:
-        """Returns those of the files from a compaction that are yet to be deleted."""
+        """Returns the files from a compaction that have not been deleted yet."""
         with self._retained() as database:
             database.purge_obsolete_files()
-            # A file that was being written then is part of the state now.
+            # A file that was still being written then is live now.
             obsolete = database.obsolete_files() | set(database.wal_files())
             return files & (obsolete | self._directory.others)
 
     def mark_erased(self, commit_ts: int, database_path: Path) -> bool:
-        """Notes that the values of erasures up to this one are in no file of this node.
+        """Records that the values of erasures up to `commit_ts` are gone from this node's files.
 
-        Returns False, and notes nothing, if the database that was cleared is no longer in use.
+        Returns False and records nothing if the compacted database is no longer in use.
         """
         return self._directory.mark_erased(commit_ts, database_path)
 
@@ -248,7 +238,7 @@ class StateStore:
         return self._configuration
 
     def now_us(self) -> int:
-        """This node's time, with which it stamps groups."""
+        """Returns the clock that timestamps this node's groups."""
         return self._now_us()
 
     def group(self, commands: Sequence[bytes], level: int = feature_levels.LEVEL_MIN) -> bytes:
@@ -262,10 +252,10 @@ class StateStore:
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> list[Sequence[Answer]]:
-        """Applies entries; returns the answers to the commands of each.
+        """Applies entries and returns the results of each entry's commands.
 
-        They share a batch, but for those that erase: such a step needs all that was written before,
-        and later entries need what it did.
+        Entries share a write batch, except those that erase or trim: such a step must see all
+        earlier writes, and later entries must see its changes.
         """
         groups = [(entry, codec.decode_group(entry.payload)) for entry in entries]
         *earlier, last = batches(groups)
@@ -292,7 +282,7 @@ class StateStore:
             index = entry.index
             answers.append(engine.apply(group, index))
         if position.index < index:
-            raise InvariantViolation(f"position {position.index} lies before entry {index}")
+            raise InvariantViolation(f"position {position.index} is before entry {index}")
         puts, deletes, head, latest, live, leases = engine.effects()
         state = State(position.index, position.term, head, self._state.origin)
         puts.append((Table.META, META_STATE, codec.encode_state(state)))
@@ -300,7 +290,7 @@ class StateStore:
             puts.append((Table.META, META_CONFIGURATION, configuration))
         self._database.write(puts, deletes)
         self._engine_view.advance(head, latest)
-        # Before any view can see them.
+        # Must happen before any view can see the new keys.
         self._gaps.fill(live, head.commit_ts)
         self._state = state
         if configuration is not None:
@@ -313,15 +303,15 @@ class StateStore:
         return answers
 
     def sync(self) -> None:
-        """Makes the applied state durable; a later open refuses an earlier one."""
+        """Makes the applied state durable; from now on an older state is rejected at open."""
         index = self._state.index
         self._database.sync()
         self._directory.mark_durable(index)
 
     def prepare_checkpoint(self) -> bool:
-        """Flushes memory to disk in the background; returns whether it is done.
+        """Flushes the memtables in the background; returns whether the flush is done.
 
-        Otherwise `checkpoint` would do it, and block the whole interpreter meanwhile.
+        Otherwise `checkpoint` would flush them while holding the GIL.
         """
         if not self._prepared:
             self._prepared = True
@@ -334,15 +324,15 @@ class StateStore:
         self._database.checkpoint(directory)
 
     def set_origin(self, origin: Origin) -> None:
-        """Notes that a new cluster goes on with this history."""
+        """Records that a new cluster continues this history."""
         self._state = msgspec.structs.replace(self._state, origin=origin)
         self.apply([], self.position(), None)
 
     def install(self, directory: Path) -> None:
-        """Replaces the state by a copy, atomically and durably; moves the directory.
+        """Atomically and durably replaces the state by a checkpoint, moving its directory.
 
-        Raises SnapshotRejectedError for a damaged copy, and keeps the present state. Open views
-        keep their state.
+        Raises SnapshotRejectedError for a corrupt checkpoint and keeps the current state. Open
+        views keep their state.
         """
         # Sync before opening: RocksDB then adds and removes files, and syncs those itself.
         _sync_copy(directory)

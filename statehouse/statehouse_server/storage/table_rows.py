@@ -1,20 +1,15 @@
-"""Declares how views read tables, and how long walks yield and fail."""
+"""The read interface to tables, the store's errors, and caches for the engine."""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from typing import Final, Protocol
 
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
-from statehouse_server.core.codec import decode_latest
+from statehouse_server.core.codec import Head, Latest, decode_latest
 from statehouse_server.core.keys import Table, u64
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from typing import Final
-
-    from statehouse_server.core.codec import Head, Latest
 
 _RECEIPT_GROUPS: Final = Table.RECEIPT_GROUPS
 
@@ -22,11 +17,11 @@ REPLACE_MEMBER: Final = (
     "remove this member and add a new one with another data directory; if it is the only one, "
     "restore a backup"
 )
-"""The remedy for a damaged store: the other members have its data."""
+"""The advice for a corrupt store: the other members have its data."""
 
 
 class StoreOpenError(Exception):
-    """The store cannot be opened; the text names the files, the reason and the remedy."""
+    """The store cannot be opened; the message names the files, the cause and the fix."""
 
 
 class StoreFailedError(Exception):
@@ -41,14 +36,14 @@ class MissingRowError(StoreFailedError):
 
 
 YIELD_AFTER_ROWS: Final = 256
-"""The rows after which a walk without results yields None, so that other calls can run."""
+"""A scan yields None after this many rows without a result, so that other calls can run."""
 
 YIELD_AFTER_BYTES: Final = 1024 * 1024
-"""The bytes of values after which it does: hashing or parsing them takes milliseconds."""
+"""It also yields after this many bytes of values, which take milliseconds to hash or parse."""
 
 
 class YieldPoint:
-    """Counts the rows of a walk since it last yielded."""
+    """Counts the rows that a scan has read since it last yielded."""
 
     __slots__ = ("_bytes", "_rows")
 
@@ -56,7 +51,7 @@ class YieldPoint:
         self._rows = self._bytes = 0
 
     def due(self, size_bytes: int = 0) -> bool:
-        """Counts a row; returns whether the walk must yield None now."""
+        """Counts a row; returns whether the scan must yield None now."""
         self._rows += 1
         self._bytes += size_bytes
         if self._rows < YIELD_AFTER_ROWS and self._bytes < YIELD_AFTER_BYTES:
@@ -74,15 +69,15 @@ Row = tuple[bytes, bytes]
 
 
 class Rows(Protocol):
-    """Ordered tables. An iterator sees at least what was written before it was made."""
+    """Read access to sorted tables. An iterator sees at least all writes before its creation."""
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """One row."""
+        """Returns the value of a row, or None."""
 
     def get_many(
         self, table: Table, keys: Iterable[bytes], backward: bool = False
     ) -> Iterator[bytes | None]:
-        """Yields the row of each key; quick for keys that lie close together, in order."""
+        """Yields the value of each key; fast for sorted keys that are close together."""
 
     def first(self, table: Table, key: bytes) -> Row | None:
         """The first row at or after `key`."""
@@ -94,9 +89,9 @@ class Rows(Protocol):
         """Yields rows from `start` up while their keys start with `prefix`."""
 
     def batches(self, table: Table, start: bytes, prefix: bytes) -> Iterator[list[Row]]:
-        """As `forward`, but yields lists of a few rows, which costs a third less.
+        """Like `forward`, but yields lists of a few rows, which costs a third less.
 
-        start: starts with `prefix`.
+        `start` must start with `prefix`.
         """
 
     def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
@@ -104,13 +99,13 @@ class Rows(Protocol):
 
 
 VERSIONS_MAX: Final = 16 * 1024
-"""Versions in each of two generations, about 300 bytes each."""
+"""Entries in each half of the cache, about 300 bytes each."""
 
 
 class LastVersions:
-    """Reads `Table.LATEST`, and remembers the versions that were written last.
+    """A cache of recently written rows of `Table.LATEST`.
 
-    They are kept in two generations; a full one replaces the older one.
+    It has a young and an old half; when the young half is full, it replaces the old one.
     """
 
     def __init__(self, rows: Rows) -> None:
@@ -131,14 +126,14 @@ class LastVersions:
         return None if row is None else decode_latest(row)
 
     def update(self, versions: dict[bytes, Latest]) -> None:
-        """Remembers versions that were written to the database."""
+        """Caches versions that were written to the database."""
         self._young.update(versions)
         if len(self._young) >= VERSIONS_MAX:
             self._old, self._young = self._young, {}
 
 
 class QueuedRows:
-    """Reads ahead in a table that grows at its end only, and is deleted from its beginning."""
+    """Reads ahead in a table that is used as a queue: appended at the end, deleted in order."""
 
     def __init__(self, rows: Rows, table: Table) -> None:
         self._rows = rows
@@ -146,7 +141,7 @@ class QueuedRows:
         self._ahead: deque[Row] = deque()
 
     def first(self, key: bytes) -> Row | None:
-        """The first row at or after `key`; ask for ascending keys, and delete none behind them."""
+        """Returns the first row at or after `key`. Keys must ascend; delete no later rows."""
         ahead = self._ahead
         while ahead and ahead[0][0] < key:
             ahead.popleft()
@@ -159,7 +154,7 @@ _ROWS_AHEAD: Final = 32
 
 
 class EngineView:
-    """The rows as the next apply finds them; remembers what most applies read."""
+    """The stored state for the next batch, with caches for what most batches read."""
 
     def __init__(self, rows: Rows, head: Head) -> None:
         self._rows = rows
@@ -177,19 +172,19 @@ class EngineView:
         return self._rows.first(table, key)
 
     def advance(self, head: Head, latest: dict[bytes, Latest]) -> None:
-        """Notes what an apply has written."""
+        """Updates the caches with what a batch has written."""
         self._head = head
         self._last_versions.update(latest)
 
 
 NEAR_COMMITS: Final = 16
-"""Events at most this many commits apart are mostly in one block."""
+"""Events at most this many commits apart are usually in one block."""
 
 
 def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterator[bytes]:
-    """Yields the rows of events by commit_ts, in ascending or (newest first) descending order.
+    """Yields the event rows of these commit_ts, which must ascend, or descend if `newest_first`.
 
-    Leaves out those that were trimmed meanwhile; raises MissingRowError for another missing one.
+    Skips events that were trimmed meanwhile; raises MissingRowError for any other missing event.
     """
     key = b""
     near = rows.get_many(Table.EVENTS, iter(lambda: key, None), newest_first)
@@ -206,5 +201,5 @@ def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterat
 
 
 def lost(commit_ts: int) -> MissingRowError:
-    """The error for a missing event."""
+    """Returns the error for a missing event."""
     return MissingRowError(f"the event of commit_ts {commit_ts} is not in the database")

@@ -1,76 +1,99 @@
-"""Offers all reads: the state and the history as of one commit_ts.
+"""Read-only access to the state and history as of one commit_ts.
 
-A view is a commit_ts, not a snapshot of the database. Records, events and lists of agents only
-grow, and each row has the commit_ts that made it. So a view skips later rows, for as long as it is
-held, at no cost to the writer. Only `LATEST` rows and the last `TIMES` row change, and both say
-when. Nobody sees half a commit: the store publishes a commit_ts after it has written the whole
-batch.
+A view is a commit_ts, not a database snapshot (MVCC). Records, events and agent lists are
+append-only, and each row carries the commit_ts that wrote it, so a view skips later rows at no cost
+to the writer. Only `LATEST` rows and the last `TIMES` row are updated in place, and both carry a
+commit_ts too. Commits are atomic for readers: the store publishes a commit_ts only after it has
+written the whole batch.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
 
-from statehouse_server.core import generations
+from msgspec import Raw, Struct, msgpack
+
+from statehouse_server.core import generations, system_records
 from statehouse_server.core.apply.retention.watermarks import (
+    Sweep,
     compacted_range_at,
     decode_compacted_range,
     is_compacted_range,
     sweep_of,
 )
-from statehouse_server.core.codec import HASH_BYTES
+from statehouse_server.core.codec import HASH_BYTES, Head
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL
-from statehouse_server.core.keys import Table, agent_key, last_name, namespace_key, number_of, u64
-from statehouse_server.core.model import Event, EventBody, Kind, Metadata
-from statehouse_server.core.query_results import AgentRow
+from statehouse_server.core.keys import (
+    Table,
+    agent_key,
+    last_name,
+    names,
+    namespace_key,
+    number_of,
+    u64,
+)
+from statehouse_server.core.model import Event, EventBody, Kind, Metadata, Record
+from statehouse_server.core.query_results import (
+    AgentRow,
+    CursorRow,
+    DiffRow,
+    ErasureRow,
+    ExplainedCommit,
+    ForkRow,
+    HeldLease,
+    KeyBlame,
+    LabelRow,
+    VerifyRow,
+    VersionRow,
+)
+from statehouse_server.core.system_records import Erasure, access
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.history import History
-from statehouse_server.storage.integrity.reads import ProofReads
+from statehouse_server.storage.integrity.verification import Verification
+from statehouse_server.storage.integrity.verified_reads import Known, Proven, ReadVerifier
 from statehouse_server.storage.mvcc.activity import Activity
 from statehouse_server.storage.mvcc.erased_events import later_erasures, with_erasures
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
-from statehouse_server.storage.mvcc.lineage import Lineage, followed
-from statehouse_server.storage.mvcc.marked import MarkReads
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, followed
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.mvcc.retention import Retention
 from statehouse_server.storage.mvcc.timers import StoredTimers
 from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 from statehouse_server.storage.mvcc.trims import compacted_event, last_by
-from statehouse_server.storage.table_rows import YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from statehouse_server.core.apply.retention.watermarks import Sweep
-    from statehouse_server.core.codec import Head
-    from statehouse_server.core.model import Record
-    from statehouse_server.core.query_results import (
-        DiffRow,
-        ErasureRow,
-        ExplainedCommit,
-        ForkRow,
-        KeyBlame,
-        VersionRow,
-    )
-    from statehouse_server.core.system_records import Erasure
-    from statehouse_server.storage.integrity.verified_reads import Proven
-    from statehouse_server.storage.mvcc.lineage import LineageSegment
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 _NO_METADATA = Metadata()
 
 
-class StateView(MarkReads, ProofReads):
+class _EventUser(Struct, frozen=True, array_like=True, gc=False):
+    """Decodes only the user of an `EventBody`, which may have a thousand operations."""
+
+    commit_ts: Raw
+    committed_at_us: Raw
+    txn_id: Raw
+    client_id: Raw
+    sequence: Raw
+    metadata: Raw
+    preconditions: Raw
+    operations: Raw
+    segment: int = 1
+    user: str = ""
+
+
+_decode_event_user = msgpack.Decoder(_EventUser).decode
+
+
+class StateView:
     """The state at `commit_ts`. Close it after use; use it from one thread at a time.
 
-    `at` is a commit_ts: 0 is before the first one, and later ones count as the view's own.
-    Iterators are lazy and must not be used after `close`. Long ones yield None about every 256 rows
-    without a result, so that other calls can run.
+    `at` is a commit_ts: 0 is before the first commit, and values past the view are clamped to it.
+    Iterators are lazy and must not be used after `close`. Long scans yield None about every 256
+    rows without a result, so that other calls can run.
     """
 
     def __init__(
@@ -99,7 +122,7 @@ class StateView(MarkReads, ProofReads):
         self._records = Records(rows, head.commit_ts, self._lineage, gaps or TombstoneRangeCache())
         self._proven = set() if proven is None else proven
 
-    # A plain get needs neither.
+    # Created lazily: a plain get needs neither.
 
     @cached_property
     def _events(self) -> Events:
@@ -111,22 +134,22 @@ class StateView(MarkReads, ProofReads):
 
     @cached_property
     def activity(self) -> Activity:
-        """What was active last, and how active it was."""
+        """Recent activity of agents and runs."""
         return Activity(self._rows, self.commit_ts, self._events, self._records, self._lineage)
 
     @property
     def retention(self) -> Retention:
-        """What is kept for how long."""
+        """The retention rules and what they have trimmed."""
         return Retention(self._rows, self._head)
 
     @property
     def timers(self) -> StoredTimers:
-        """What ends by itself, as it is now."""
+        """The current TTLs and leases."""
         return StoredTimers(self._rows)
 
     @property
     def sweep(self) -> Sweep:
-        """How far the search for what can be trimmed has come now."""
+        """The current progress of the retention sweep."""
         return sweep_of(self._rows)
 
     def close(self) -> None:
@@ -156,8 +179,8 @@ class StateView(MarkReads, ProofReads):
         self, namespace: str, agent_id: str, key: str, version: int, at: int | None = None
     ) -> Record | None:
         """Returns a version by its number, or None; at: only versions up to this one."""
-        place = self._records.version(namespace, agent_id, key, version, self._clip(at))
-        return None if place is None else self._records.record(key, place)
+        ref = self._records.version(namespace, agent_id, key, version, self._clip(at))
+        return None if ref is None else self._records.record(key, ref)
 
     def keys(
         self,
@@ -168,12 +191,12 @@ class StateView(MarkReads, ProofReads):
         after: str = "",
         reverse: bool = False,
     ) -> Iterator[str | None]:
-        """Yields the keys with a value at `at` that start with `prefix`, in bytewise order.
+        """Yields the keys with `prefix` that have a value at `at`, in bytewise order.
 
-        reverse: the last first. after: only keys behind this one in that order.
+        `reverse` reverses the order; `after` starts after that key in the chosen order.
         """
-        stretch = PrefixScan(prefix, after, reverse)
-        for found in self._records.live(namespace, agent_id, stretch, self._clip(at)):
+        scan = PrefixScan(prefix, after, reverse)
+        for found in self._records.live(namespace, agent_id, scan, self._clip(at)):
             yield None if found is None else found[0]
 
     def scan(
@@ -185,22 +208,22 @@ class StateView(MarkReads, ProofReads):
         after: str = "",
         reverse: bool = False,
     ) -> Iterator[Record | None]:
-        """Yields the records of those keys."""
-        record, stretch = self._records.record, PrefixScan(prefix, after, reverse)
-        for found in self._records.live(namespace, agent_id, stretch, self._clip(at)):
+        """Like `keys`, but yields the records."""
+        record, scan = self._records.record, PrefixScan(prefix, after, reverse)
+        for found in self._records.live(namespace, agent_id, scan, self._clip(at)):
             yield None if found is None else record(*found)
 
     def agents(
         self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
     ) -> Iterator[AgentRow]:
-        """Yields the agents, also those without keys now, in the order of `keys`."""
+        """Yields the agents, including those without keys, ordered like `keys`."""
         inside = namespace_key(namespace)
         for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
-            life = generations.decode_agent(row)
-            if life.removed_at > self.commit_ts:
-                life = self._lineage.life(key, self.commit_ts) or life
-            if 0 < life.first_commit_ts <= self.commit_ts:
-                yield AgentRow(last_name(key, len(inside)), life.first_commit_ts)
+            generation = generations.decode_agent(row)
+            if generation.removed_at > self.commit_ts:
+                generation = self._lineage.generation_at(key, self.commit_ts) or generation
+            if 0 < generation.first_commit_ts <= self.commit_ts:
+                yield AgentRow(last_name(key, len(inside)), generation.first_commit_ts)
 
     def removed_agents(
         self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
@@ -213,7 +236,7 @@ class StateView(MarkReads, ProofReads):
             if (
                 generations.decode_agent(row).removed_at
                 and self.removed_at(namespace, agent_id)
-                and self._lineage.life(key, self.commit_ts) is None
+                and self._lineage.generation_at(key, self.commit_ts) is None
             ):
                 yield AgentRow(agent_id, 0)
             elif yield_point.due():
@@ -222,9 +245,9 @@ class StateView(MarkReads, ProofReads):
     def preview_erasure(
         self, namespace: str, agent_id: str, erasure: Erasure, sees: Callable[[str], bool]
     ) -> Iterator[ErasureRow | None]:
-        """Yields the related agents that hold values under an erasure's keys, then the agent.
+        """Yields the related agents that have values under an erasure's keys, then the agent.
 
-        It reads no values, so it does not wait for erasures that are under way.
+        It reads no values, so it does not wait for erasures in progress.
         """
         masks = self._head.level >= MASKED_ERASURE_LEVEL
         lineage = Lineage(self._rows, self.commit_ts, trims=self._lineage.trims, masks=masks)
@@ -236,7 +259,7 @@ class StateView(MarkReads, ProofReads):
         return self._lineage.has_agent(agent_key(namespace, agent_id))
 
     def namespaces(self) -> Iterator[str]:
-        """Yields all namespaces that clients can name, in bytewise order."""
+        """Yields all client namespaces in bytewise order."""
         for key, row in self._rows.forward(Table.NAMESPACES, b"\x01", b""):
             if number_of(row) <= self.commit_ts:
                 yield last_name(key, 0)
@@ -244,14 +267,11 @@ class StateView(MarkReads, ProofReads):
     # -- Forks
 
     def lineage(self, namespace: str, agent_id: str, at: int | None = None) -> tuple[ForkRow, ...]:
-        """Returns where the agent was forked, then where its parent was, and so on.
-
-        at: a moment in the agent's life that is meant.
-        """
+        """Returns the fork points of the agent and its ancestors, for its generation at `at`."""
         return self._lineage.ancestry(namespace, agent_id, self._clip(at))
 
     def removed_at(self, namespace: str, agent_id: str, at: int | None = None) -> int:
-        """Returns the commit_ts of the last removal of an agent up to `at`; 0: there is none."""
+        """Returns the commit_ts of the agent's last removal up to `at`, or 0."""
         return self._lineage.removed_at(namespace, agent_id, self._clip(at))
 
     def forks(self, namespace: str, agent_id: str, limit: int) -> tuple[ForkRow, ...]:
@@ -263,8 +283,8 @@ class StateView(MarkReads, ProofReads):
     def resolve_time(self, time_us: int, *, first: bool = False) -> int:
         """Returns the last commit_ts at or before a time; 0 if there is none.
 
-        Where events around that time were folded, their last one: its state tells what was trimmed.
-        first: the last one before them.
+        If the time falls into a compacted range, returns the end of the range, or with `first` the
+        commit before it.
         """
         if time_us < 0:
             return 0
@@ -272,23 +292,23 @@ class StateView(MarkReads, ProofReads):
         commit_ts = 0 if found is None else min(number_of(found[1]), self.commit_ts)
         if not self._lineage.trims:
             return commit_ts
-        return last_by(self._rows, time_us, commit_ts, self.commit_ts, before_fold=first)
+        return last_by(self._rows, time_us, commit_ts, self.commit_ts, before_compacted=first)
 
     def hashed_from(self, commit_ts: int) -> int:
-        """Returns the event whose hash `chain_hash_at` has: of folded ones, the last."""
-        fold = (
+        """Returns the commit whose hash `chain_hash_at` reports: the end of a compacted range."""
+        compacted = (
             compacted_range_at(self._rows, commit_ts) if self._lineage.trims and commit_ts else None
         )
-        return commit_ts if fold is None else fold.last
+        return commit_ts if compacted is None else compacted.last
 
     def chain_hash_at(self, commit_ts: int) -> bytes:
-        """Returns the hash of an event; ValueError if the view does not reach it."""
+        """Returns the hash of an event. Raises ValueError if it is past the view."""
         if not 0 <= commit_ts <= self.commit_ts:
             raise ValueError(f"commit_ts {commit_ts} is not between 0 and {self.commit_ts}")
         return self._events.hash_at(self.hashed_from(commit_ts))
 
     def event(self, commit_ts: int) -> Event | None:
-        """Returns an event without its values, or None; also what stands for a trimmed one."""
+        """Returns an event without values, a placeholder if it was trimmed, or None."""
         return self._events.without_values(commit_ts) if 1 <= commit_ts <= self.commit_ts else None
 
     def has_erasure(self, namespace: str, agent_id: str, commit_ts: int) -> bool:
@@ -316,40 +336,55 @@ class StateView(MarkReads, ProofReads):
     ) -> Iterator[Event | None]:
         """Yields the events from start_ts to end_ts, inclusive, that write to the scope.
 
-        The scope is everything, a namespace without its cursors, or one agent; prefix narrows it to
-        keys with it. Events have only their operations in scope. run_id and caused_by select
-        events by their metadata. with_reads, with_before: events have a context. read_ahead: how
-        many events to read at once, which is cheaper. complete: raises RequestError if any event in
-        scope was trimmed, or a value of one; otherwise they are left out. An agent's events are
-        those of its life at end_ts; follows: also how lives ended that were not over at start_ts.
-        Raises ValueError for an agent or a run without a namespace, or a run with a cause.
+        The scope is everything, a namespace without its cursors, or an agent's generation at
+        end_ts. Events contain only the operations in scope.
+
+        Args:
+            namespace: Limits the scope to this namespace.
+            agent_id: Limits the scope to this agent.
+            start_ts: The first commit_ts.
+            end_ts: The last commit_ts; defaults to the view's.
+            newest_first: Reverses the order.
+            prefix: Limits the scope to keys with this prefix.
+            run_id: Selects the events of this run.
+            caused_by: Selects the events that name this commit_ts as a cause.
+            with_proof: Adds what is needed to verify the hash chain.
+            with_reads: Adds what each transaction read to its context.
+            with_before: Adds the previous value of each key to its context.
+            complete: Fails on trimmed events or values instead of skipping them.
+            follows: Also yields the end of generations that were still current at start_ts.
+            read_ahead: Number of events to read per batch.
+
+        Raises:
+            RequestError: `complete` is set and history in scope was trimmed.
+            ValueError: An agent or run has no namespace, or both a run and a cause are given.
         """
         if namespace is None and (agent_id is not None or run_id):
             raise ValueError("the events of an agent or of a run need their namespace")
         if run_id and caused_by:
-            raise ValueError("the events of a run and those of a cause are two questions")
+            raise ValueError("run_id and caused_by cannot be combined")
         first, last = max(start_ts, 1), self._clip(end_ts)
         if first > last:
             return iter(())
         events = self._events
         lineage: list[LineageSegment] = []
         if namespace is not None and agent_id is not None:
-            lineage = self._lineage.last_levels(namespace, agent_id, last)
-        levels = followed(lineage, first) if follows and lineage else lineage
-        # A follower that is still in an earlier generation has inherited nothing from these yet.
-        begin = first if levels is lineage else lineage[0].since + 1
+            lineage = self._lineage.event_segments(namespace, agent_id, last)
+        segments = followed(lineage, first) if follows and lineage else lineage
+        # A watcher still in an earlier generation has inherited nothing from these ancestors.
+        begin = first if segments is lineage else lineage[0].since + 1
         later = later_erasures(self._rows, lineage, begin, last)
         if namespace is not None and run_id:
             walk = events.walk_run(namespace, run_id, first, last, newest_first)
         elif caused_by:
             walk = events.walk_caused(caused_by, first, last, newest_first)
         elif later:
-            walk = events.walk_fork(levels, later, first, last, newest_first)
-        elif levels:
-            walk = events.walk_agent(levels, first, last, newest_first)
+            walk = events.walk_fork(segments, later, first, last, newest_first)
+        elif segments:
+            walk = events.walk_agent(segments, first, last, newest_first)
         else:
             walk = events.every(first, last, newest_first)
-        scope = events.scope(namespace, levels, prefix)
+        scope = events.scope(namespace, segments, prefix)
         found = events.select(
             walk,
             replace(scope, later_erasures=later) if later else scope,
@@ -364,25 +399,29 @@ class StateView(MarkReads, ProofReads):
         return found
 
     def links(self, start_ts: int = 1, end_ts: int | None = None) -> Iterator[Event]:
-        """Yields all events for a check of the chain: commit_ts, hashes and canonical bytes.
+        """Yields all events for chain verification: commit_ts, hashes and canonical bytes.
 
-        The other fields of the body are empty. One event stands for folded ones.
+        The other body fields are empty. A compacted range is yielded as one event.
         """
         first, last = max(start_ts, 1), self._clip(end_ts)
         previous = b""
         for key, row in self._events.linked(first, last):
-            commit_ts, its_hash = number_of(key), row[:HASH_BYTES]
+            commit_ts, row_hash = number_of(key), row[:HASH_BYTES]
             if is_compacted_range(row):
-                fold = decode_compacted_range(key, row)
+                compacted = decode_compacted_range(key, row)
                 yield compacted_event(
-                    commit_ts, fold.committed_at_us, fold.first, its_hash, fold.previous_hash
+                    commit_ts,
+                    compacted.committed_at_us,
+                    compacted.first,
+                    row_hash,
+                    compacted.previous_hash,
                 )
-                previous = its_hash
+                previous = row_hash
                 continue
             previous = previous or self._events.hash_at(commit_ts - 1)
             bare = EventBody(commit_ts, 0, "", b"", 0, _NO_METADATA, (), ())
-            yield Event(bare, (), (), its_hash, previous, row[HASH_BYTES:])
-            previous = its_hash
+            yield Event(bare, (), (), row_hash, previous, row[HASH_BYTES:])
+            previous = row_hash
 
     # -- History
 
@@ -398,11 +437,11 @@ class StateView(MarkReads, ProofReads):
     ) -> Iterator[VersionRow | None]:
         """Yields the versions from start_ts to end_ts, inclusive, with tombstones.
 
-        generation_at: a moment in the agent's life that is meant; None: end_ts.
+        `generation_at` selects the agent's generation and defaults to end_ts.
         """
         first, last = max(start_ts, 1), self._clip(end_ts)
-        life = last if generation_at is None else self._clip(generation_at)
-        return self._history.versions(namespace, agent_id, key, first, last, newest_first, life)
+        at = last if generation_at is None else self._clip(generation_at)
+        return self._history.versions(namespace, agent_id, key, first, last, newest_first, at)
 
     def blame(
         self,
@@ -425,18 +464,19 @@ class StateView(MarkReads, ProofReads):
         limit: int = 1000,
         sees: Callable[[str, str], bool] = lambda *_: True,
     ) -> Iterator[ExplainedCommit | None]:
-        """Yields the commit that set the key, then those that led to it, the nearest first.
+        """Yields the commit that set the key, then the commits that led to it, nearest first.
 
-        A commit leads to others that read its writes, name it as a cause, or merge them. At most
-        `limit` commits; of equal distance the latest come first. sees: as for `History.explain`.
+        A commit leads to those that read its writes, name it as a cause, or merge its writes.
+        Yields at most `limit` commits, the latest first at equal distance. See `History.explain`
+        for `sees`.
         """
         at = self._clip(at)
         if version:
-            place = self._records.version(namespace, agent_id, key, version, at)
+            ref = self._records.version(namespace, agent_id, key, version, at)
         else:
-            place = self._records.place(namespace, agent_id, key, at)
+            ref = self._records.locate(namespace, agent_id, key, at)
         names = namespace, agent_id, key
-        return self._history.explain(*names, at, place, limit, sees) if place else iter(())
+        return self._history.explain(*names, at, ref, limit, sees) if ref else iter(())
 
     def diff(
         self,
@@ -451,5 +491,156 @@ class StateView(MarkReads, ProofReads):
         a, b = self._clip(a), self._clip(b)
         return self._history.diff(namespace, agent_id, a, other_agent_id, b, prefix)
 
+    # -- System records
+
+    def label(self, namespace: str, agent_id: str, name: str) -> int | None:
+        """Returns the commit_ts that a label points to, or None."""
+        record = self.get(namespace, agent_id, system_records.LABEL + name)
+        return None if record is None else _label_row(agent_id, record).commit_ts or None
+
+    def labels(
+        self, namespace: str, agent_id: str, at: int | None = None, prefix: str = ""
+    ) -> Iterator[LabelRow | None]:
+        """Yields the labels that an agent had at `at`, in bytewise order of their names."""
+        for record in self.scan(namespace, agent_id, system_records.LABEL + prefix, at):
+            yield None if record is None else _label_row(agent_id, record)
+
+    def cursor(self, namespace: str, name: str) -> CursorRow | None:
+        """Returns a cursor, even a deleted one; None if it was never set."""
+        record = self.get(namespace, system_records.CURSORS, name)
+        return None if record is None else _cursor_row(record)
+
+    def cursor_owner(self, namespace: str, name: str) -> str:
+        """Returns the user who set a cursor; empty if unauthenticated or the event was trimmed."""
+        record = self.cursor(namespace, name)
+        if record is None or not record.exists:
+            return ""
+        row = self._rows.get(Table.EVENTS, u64(record.set_at))
+        if row is None or is_compacted_range(row):
+            return ""
+        return _decode_event_user(memoryview(row)[HASH_BYTES + 1 :]).user
+
+    def cursors(self, namespace: str) -> Iterator[CursorRow | None]:
+        """Yields the cursors in bytewise order of their names."""
+        for record in self.scan(namespace, system_records.CURSORS):
+            yield None if record is None else _cursor_row(record)
+
+    def leases(self, namespace: str, agent_id: str = "") -> Iterator[HeldLease]:
+        """Yields the leases held in a namespace or by one agent, ordered by agent and name."""
+        scope = agent_key(namespace, agent_id) if agent_id else namespace_key(namespace)
+        for key, _ in self.timers.leases(scope):
+            _, owner, name = names(key)
+            record = self.get(namespace, owner, name)
+            if record is not None and record.kind != _TOMBSTONE:
+                system_record = system_records.decode_system_record(
+                    owner, name, record.kind, record.value
+                )
+                # A removed agent's lease row remains until a leader clears it. If the name is
+                # reused for a fork, that fork inherits its parent's lease record without holding
+                # the lease.
+                forks = self.lineage(namespace, owner)
+                is_own = not forks or record.commit_ts >= forks[0].forked_at
+                if isinstance(system_record, system_records.Lease) and is_own:
+                    fields = system_record.name, system_record.holder, system_record.ttl_us
+                    yield HeldLease(owner, *fields, record.commit_ts, record.committed_at_us)
+
+    def access_since(self, before: access.Access) -> access.Access:
+        """Returns the current access rules, reading only what changed since `before`."""
+        scope = access.NAMESPACE, access.AGENT
+        if not before.changed_at:
+            records = {record.key: system_record for system_record, record in self.access_records()}
+            return access.Access(self.access_at, records)
+        records = dict(before.records)
+        for event in self.events(*scope, before.changed_at + 1, self.access_at):
+            for operation in event.body.operations if event is not None else ():
+                record = self.get(*scope, operation.key)
+                if record is None or record.kind == _TOMBSTONE:
+                    records.pop(operation.key, None)
+                else:
+                    records[record.key] = access.decode_system_record(
+                        record.key, record.kind, record.value
+                    )
+        return access.Access(self.access_at, records)
+
+    def access_records(self) -> Iterator[tuple[access.AccessRecord, Record]]:
+        """Yields revocations, custom roles and users, each kind ordered by name."""
+        for record in self.scan(access.NAMESPACE, access.AGENT):
+            if record is not None:
+                yield access.decode_system_record(record.key, record.kind, record.value), record
+
+    # -- Integrity
+
+    def verify(
+        self, after: int = 0, namespace: str | None = None, agent_id: str | None = None
+    ) -> Iterator[VerifyRow | None]:
+        """Verifies each event against the hash chain, and each value against its event.
+
+        Yields progress periodically; the last row has the result. For one agent, each event is
+        checked against its neighbors in the chain. Raises ValueError if only one of namespace and
+        agent is given, for an agent with `after`, or if `after` is past the view.
+        """
+        if (namespace is None) != (agent_id is None):
+            raise ValueError("give both a namespace and an agent, or neither")
+        if not 0 <= after <= self.commit_ts:
+            raise ValueError(f"commit_ts {after} is not between 0 and {self.commit_ts}")
+        checks = Verification(self._events, self._rows)
+        if namespace is None or agent_id is None:
+            return checks.everything(after, self.commit_ts, self.chain_head)
+        if after:
+            raise ValueError("`after` cannot be combined with an agent")
+        names = namespace, agent_id
+        return checks.agent(self._lineage, names, self.commit_ts, self.chain_head)
+
+    def prove(
+        self,
+        namespace: str,
+        agent_id: str,
+        keys: Collection[str] = (),
+        commit_ts: int = 0,
+        chain_hash: bytes = b"",
+    ) -> Iterator[None]:
+        """Verifies an agent's set of keys, then verifies every later read through this view.
+
+        If `keys` is given, only their current versions may be read afterwards. `commit_ts` and
+        `chain_hash` identify a commit that the history must contain. Yields None periodically.
+        Raises RequestError (REWRITTEN) if anything differs from what was committed.
+        """
+        self._records.guard = self._verifier
+        return self._verifier.prove((namespace, agent_id), keys, Known(commit_ts, chain_hash))
+
+    @cached_property
+    def _verifier(self) -> ReadVerifier:
+        return ReadVerifier(
+            self._rows, self._events, self._lineage, self._proven, self.commit_ts, self.chain_head
+        )
+
     def _clip(self, at: int | None) -> int:
         return self.commit_ts if at is None or at > self.commit_ts else at
+
+
+def _label_row(agent_id: str, record: Record) -> LabelRow:
+    system_record = system_records.decode_system_record(
+        agent_id, record.key, record.kind, record.value
+    )
+    commit_ts = system_record.commit_ts if isinstance(system_record, system_records.Label) else 0
+    name = record.key[len(system_records.LABEL) :]
+    return LabelRow(name, commit_ts, record.version, record.commit_ts, record.committed_at_us)
+
+
+def _cursor_row(record: Record) -> CursorRow:
+    system_record = system_records.decode_system_record(
+        system_records.CURSORS, record.key, record.kind, record.value
+    )
+    version = record.version
+    if not isinstance(system_record, system_records.Cursor) or system_record.deleted:
+        return CursorRow(record.key, 0, "", "", version, 0, False)
+    through, set_at = system_record.through, record.commit_ts
+    return CursorRow(
+        system_record.name,
+        through,
+        system_record.agent_id,
+        system_record.prefix,
+        version,
+        set_at,
+        True,
+    )

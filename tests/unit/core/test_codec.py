@@ -1,10 +1,9 @@
-"""What is encoded comes back; what is malformed is a CodecError and nothing else."""
+"""Encodings round-trip; malformed input raises CodecError and nothing else."""
 
 import contextlib
 from hashlib import sha256
 from itertools import islice
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -81,32 +80,33 @@ DECODERS = [
 
 
 @given(transactions)
-def test_a_transaction_comes_back(made):
+def test_transaction_round_trips(made):
     assert codec.decode_transaction(codec.encode_transaction(made)) == made
 
 
 @given(numbers, numbers, raws)
-def test_a_submission_comes_back(born_at, acknowledged, raw):
+def test_submission_round_trips(born_at, acknowledged, raw):
     made = Submission(born_at, acknowledged, raw)
     assert codec.decode_submission(codec.encode_submission(made)) == made
 
 
 @given(numbers, st.lists(raws))
-def test_a_group_comes_back(committed_at_us, submissions):
+def test_group_round_trips(committed_at_us, submissions):
     group = Group(committed_at_us, tuple(submissions), 2, SEED)
     assert codec.decode_group(codec.encode_group(group)) == group
 
 
-def test_a_group_of_release_0_1_0_is_of_level_1():
-    payload = b"\x01" + msgspec.msgpack.encode((5, (b"one",)))
-    assert codec.decode_group(payload) == Group(5, (b"one",), 1, b"")
+@pytest.mark.parametrize("group", [Group(5, (), 1, SEED), Group(5, (), 2, b"")])
+def test_group_below_level_2_or_without_seed_is_rejected(group):
+    with pytest.raises(CodecError, match="malformed group"):
+        codec.decode_group(codec.encode_group(group))
 
 
 @given(
     st.dictionaries(numbers, st.integers(1, 2**63 - 1)),
     st.dictionaries(numbers, st.tuples(raws, refused)),
 )
-def test_receipts_come_back(committed_under, refused_with):
+def test_receipts_round_trip(committed_under, refused_with):
     made = Receipts(committed_under, refused_with)
     assert codec.decode_receipts(codec.encode_receipts(made)) == made
 
@@ -120,13 +120,13 @@ def test_a_receipt_is_found_among_others():
 
 
 @given(numbers, numbers, st.dictionaries(raws, numbers))
-def test_a_group_of_receipts_comes_back(committed_at_us, commit_ts, clients):
+def test_receipt_group_round_trips(committed_at_us, commit_ts, clients):
     row = codec.encode_receipt_group((committed_at_us, commit_ts), clients)
     assert codec.decode_group_age(row) == (committed_at_us, commit_ts)
     assert codec.decode_group_clients(row) == clients
 
 
-def test_the_other_rows_come_back():
+def test_other_rows_round_trip():
     session = Session(1, 2, 3, 4)
     state = State(7, 2, Head(1, 2, b"h" * 32, 3, 4))
     body = EventBody(
@@ -135,7 +135,7 @@ def test_the_other_rows_come_back():
     )
     assert codec.decode_session(codec.encode_session(session)) == session
     assert codec.decode_state(codec.encode_state(state)) == state
-    row = b"h" * 32 + codec.encode_event_fields(astuple(body), body.level)
+    row = b"h" * 32 + codec.encode_event_fields(astuple(body))
     assert codec.decode_event(row) == body
     assert codec.decode_latest(codec.encode_latest(1, 2, 0, 3)) == (1, 2, 0, 3)
 
@@ -148,7 +148,7 @@ def test_garbage_is_a_codec_error(decode, data):
 
 
 @given(transactions, st.data())
-def test_a_damaged_transaction_is_refused_or_is_another(made, data):
+def test_corrupt_transaction_is_rejected_or_decodes_differently(made, data):
     encoded = bytearray(codec.encode_transaction(made))
     place = data.draw(st.integers(0, len(encoded) - 1))
     encoded[place] ^= 1 << data.draw(st.integers(0, 7))
@@ -159,7 +159,7 @@ def test_a_damaged_transaction_is_refused_or_is_another(made, data):
     assert decoded != made
 
 
-def test_an_unknown_format_is_refused_in_words():
+def test_unknown_format_is_rejected_with_a_clear_error():
     payload = codec.encode_group(Group(1, (), 2, SEED))
     with pytest.raises(CodecError, match="unknown format 03"):
         codec.decode_group(b"\x03" + payload[1:])
@@ -181,29 +181,28 @@ def test_an_event_hash_covers_the_event_before_it():
     assert event_hash(first, b"\x02two") != event_hash(GENESIS, b"\x02two")
 
 
-def test_the_chain_of_release_0_1_0_covers_the_bytes_of_events_themselves():
+def test_level_1_events_are_hashed_directly():
     assert event_hash(GENESIS, b"\x01one") == sha256(bytes(32) + b"\x01one").digest()
 
 
-def test_a_value_is_known_by_its_sha_256():
+def test_value_digest_is_sha_256():
     assert value_digest(b"v") == sha256(b"v").digest()
 
 
-@pytest.mark.parametrize("salted", [False, True])
-def test_the_headers_of_all_kinds_are_made_together(salted):
-    one_by_one = [codec.encode_record_header(kind, 5, salted=salted) for kind in Kind]
-    assert list(codec.encode_record_headers(5, salted=salted)) == one_by_one
+def test_headers_for_all_kinds_match_individual_encoding():
+    headers = [codec.encode_record_header(kind, 5, salted=True) for kind in Kind]
+    assert list(codec.encode_record_headers(5)) == headers
 
 
 @pytest.mark.parametrize("salt", [b"", b"s" * 16])
-def test_a_record_is_its_header_its_salt_and_its_value(salt):
+def test_record_consists_of_header_salt_and_value(salt):
     row = codec.encode_record_header(1, 5, salted=bool(salt)) + salt + b"value"
     assert codec.decode_record_header(row) == (1, 5)
     assert codec.record_salt(row) == salt
     assert codec.record_value(row) == b"value"
 
 
-def test_the_salts_of_an_entry_are_all_different_and_need_its_seed():
+def test_salts_are_distinct_and_depend_on_the_seed():
     first = list(islice(codec.salts(SEED), 9))
     assert len(set(first)) == 9
     assert {len(salt) for salt in first} == {16}

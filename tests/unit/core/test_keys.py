@@ -1,4 +1,4 @@
-"""Keys are injective and ordered as their parts are, whatever the names hold."""
+"""Key encoding is injective and order-preserving for all names."""
 
 import pytest
 from hypothesis import given
@@ -17,17 +17,17 @@ def in_bytes(name):
 
 
 @given(names)
-def test_a_key_gives_its_names_back(name):
+def test_names_round_trip(name):
     assert keys.names(keys.latest_key(*name)) == name
 
 
 @given(names, names)
-def test_keys_are_ordered_as_their_names_are(one, other):
+def test_keys_sort_like_their_names(one, other):
     assert (keys.latest_key(*one) < keys.latest_key(*other)) == (in_bytes(one) < in_bytes(other))
 
 
 @given(names, names)
-def test_no_key_begins_another(one, other):
+def test_no_key_is_a_prefix_of_another(one, other):
     if one != other:
         assert not keys.latest_key(*one).startswith(keys.latest_key(*other))
 
@@ -41,27 +41,27 @@ def test_no_key_begins_another(one, other):
         (("n", "a", "b\x00\x01"), ("n", "a\x00\x01b", "")),
     ],
 )
-def test_names_that_hold_separators_do_not_collide(one, other):
+def test_names_with_separators_do_not_collide(one, other):
     assert keys.latest_key(*one) != keys.latest_key(*other)
 
 
 @given(awkward, awkward, awkward, awkward)
-def test_a_beginning_finds_just_the_names_that_begin_so(namespace, agent, name, beginning):
+def test_prefix_matches_exactly_the_names_that_start_with_it(namespace, agent, name, beginning):
     prefix = keys.agent_key(namespace, agent) + keys.escaped(beginning)
     key = keys.latest_key(namespace, agent, name)
     assert key.startswith(prefix) == name.startswith(beginning)
 
 
 @given(awkward, awkward, awkward)
-def test_the_last_name_of_a_key_is_read_without_the_others(namespace, agent, name):
+def test_last_name_decodes_on_its_own(namespace, agent, name):
     prefix_bytes = len(keys.agent_key(namespace, agent))
     assert keys.last_name(keys.latest_key(namespace, agent, name), prefix_bytes) == name
 
 
 @given(names, numbers, numbers)
-def test_a_record_key_gives_its_place_back(name, commit_ts, version):
+def test_record_key_suffix_round_trips(name, commit_ts, version):
     key = keys.record_key(keys.latest_key(*name), commit_ts, version)
-    assert keys.record_place(key) == (commit_ts, version)
+    assert keys.decode_record_suffix(key) == (commit_ts, version)
 
 
 @given(names, numbers, numbers, numbers, numbers)
@@ -83,12 +83,12 @@ def test_numbers_are_ordered(one, other):
     assert keys.number_of(keys.u64(one)) == one
 
 
-def test_a_key_cut_inside_a_name_is_damage():
+def test_key_truncated_inside_a_name_is_corruption():
     with pytest.raises(InvariantViolation, match="inside a name"):
         keys.names(keys.latest_key("n", "a", "k")[:-1])
 
 
-def test_the_names_of_tables_are_stored_and_stay():
+def test_table_names_never_change():
     assert [table.name for table in Table] == [
         *("META", "EVENTS", "RECORDS", "LATEST", "AGENT_EVENTS", "TIMES"),
         *("RECEIPTS", "RECEIPT_GROUPS", "SESSIONS", "AGENTS", "NAMESPACES"),

@@ -1,4 +1,4 @@
-"""What may not enter the log is refused by name, with the limit it exceeds."""
+"""Invalid input is rejected with an error that names the field and any exceeded limit."""
 
 import time
 
@@ -19,7 +19,7 @@ def refusal(check, *arguments):
 
 
 @pytest.mark.parametrize("name", ["a", "é", "\U0001f600", " ", "a" * 1024, "é" * 512, "a:b/c"])
-def test_a_good_name_passes(name):
+def test_valid_name_passes(name):
     validation.check_names(name, name, name)
     validation.check_namespace(name)
     validation.check_scope(name, name, name)
@@ -37,7 +37,7 @@ def test_a_good_name_passes(name):
         ("é\udfff", "lone surrogate"),
     ],
 )
-def test_a_bad_name_is_refused_with_its_field(name, says):
+def test_invalid_name_is_rejected_with_its_field(name, says):
     for names, field in (
         ((name, "a", "k"), "namespace"),
         (("n", name, "k"), "agent_id"),
@@ -67,7 +67,7 @@ def test_a_long_name_names_the_limit(name):
         (("n", "a", "k\n"), "key"),
     ],
 )
-def test_no_name_makes_up_for_another(names, field):
+def test_each_name_of_a_key_is_checked_separately(names, field):
     failure = refusal(validation.check_names, *names)
     assert failure.message.startswith(field)
 
@@ -93,7 +93,7 @@ def test_json_passes(text):
         *(b"\xff", b'"\xed\xa0\x80"', b'"\\ud800"', b'"a\x01b"', b"\xef\xbb\xbf1", b'{"a":1'),
     ],
 )
-def test_what_is_not_json_is_refused(value):
+def test_invalid_json_is_rejected(value):
     failure = refusal(validation.check_value, Kind.JSON, value, "operations[3].value")
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert failure.message.startswith("operations[3].value is not JSON")
@@ -117,7 +117,7 @@ def test_json_that_nests_deeper_names_the_limit(depth):
     "value",
     [b"[" * 600 + b'"' + b'\\"' * 500_000, b"[" * 600 + b'"' * 500_000, b"[" * 600 + b'"\\' * 9999],
 )
-def test_a_hostile_text_is_judged_in_linear_time(value):
+def test_hostile_text_is_checked_in_linear_time(value):
     began_s = time.monotonic()
     refusal(validation.check_value, Kind.JSON, value)
     assert time.monotonic() - began_s < 20
@@ -131,7 +131,7 @@ def test_values_have_a_kind_and_a_size():
     assert "deletes" in refusal(validation.check_value, Kind.TOMBSTONE, b"x").message
 
 
-def test_a_good_transaction_passes():
+def test_valid_transaction_passes():
     metadata = Metadata("me", "why", "run", "call", (1, 2), (("a", "1"), ("b", "2")))
     good = transaction(
         write("k"), sequence=1, preconditions=[version_is("k", 0)], metadata=metadata
@@ -150,18 +150,18 @@ MARKS = [
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_only_operations_declared_as_marks_may_set_them(one):
+def test_only_declared_operations_may_set_system_records(one):
     asked = [
         version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id),
         version_is("k", 0),
     ]
     made = transaction(one, sequence=1, preconditions=asked)
     validation.check_transaction(made, frozenset({0}))
-    assert validation.shape_fault(Submission(0, 0, b""), made, marked=True) is None
+    assert validation.shape_fault(Submission(0, 0, b""), made, has_system=True) is None
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_what_a_client_names_like_a_mark_is_refused(one):
+def test_client_key_that_looks_like_a_system_record_is_rejected(one):
     made = transaction(write("k"), one, sequence=1)
     assert "control character" in refusal(validation.check_transaction, made).message
     assert "control character" in refusal(validation.check_operation, one).message
@@ -175,26 +175,29 @@ def test_what_a_client_names_like_a_mark_is_refused(one):
     ("one", "says"),
     [
         (mark(Label("", 1)), "operations[0].mark.label.name is empty"),
-        (mark(Label("a\nb", 1)), "operations[0].mark.label.name holds the control"),
+        (mark(Label("a\nb", 1)), "operations[0].mark.label.name contains the control"),
         (mark(Label("l", 1), agent="a\nb"), "operations[0].agent_id"),
         (mark(Label("l", 1), namespace=""), "operations[0].namespace is empty"),
         (mark(Fork("", 1)), "operations[0].mark.fork.parent_id is empty"),
-        (mark(Fork("\x01", 1)), "operations[0].mark.fork.parent_id holds"),
+        (mark(Fork("\x01", 1)), "operations[0].mark.fork.parent_id contains"),
         (mark(Cursor("", 1)), "operations[0].mark.cursor.name is empty"),
         (mark(Cursor("c", 1, "\x01")), "operations[0].mark.cursor.agent_id"),
         (mark(Cursor("c", 1, "a", "\x01")), "operations[0].mark.cursor.prefix"),
-        (Operation("n", "a", "\x00odd", 1, b"1"), "operations[0].mark: no mark is kept"),
-        (Operation("n", "a", "k", 1, b"1"), "operations[0].mark: no mark is kept as key 'k'"),
+        (
+            Operation("n", "a", "\x00odd", 1, b"1"),
+            "operations[0].mark: key '\\x00odd' is not a valid system record",
+        ),
+        (Operation("n", "a", "k", 1, b"1"), "operations[0].mark: key 'k' is not a valid"),
     ],
     ids=repr,
 )
-def test_a_bad_mark_is_refused_with_its_field(one, says):
+def test_invalid_system_record_is_rejected_with_its_field(one, says):
     failure = refusal(validation.check_transaction, transaction(one, sequence=1), frozenset({0}))
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert failure.message.startswith(says)
 
 
-def test_the_name_of_a_mark_may_be_as_long_as_any():
+def test_system_record_name_may_have_the_maximum_length():
     longest = "x" * limits.NAME_BYTES_MAX
     for one in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
         made = transaction(mark(one, agent=longest), sequence=1)
@@ -204,7 +207,7 @@ def test_the_name_of_a_mark_may_be_as_long_as_any():
     assert failure.limit.name == "name_bytes_max"
 
 
-def test_a_fork_comes_without_other_operations():
+def test_fork_must_be_the_only_operation():
     made = transaction(mark(Fork("a", 1), agent="f"), write("k"), sequence=1)
     failure = refusal(validation.check_transaction, made, frozenset({0}))
     assert "commit it alone" in failure.message
@@ -225,13 +228,13 @@ def test_a_fork_comes_without_other_operations():
         ({"metadata": Metadata(actor="\ud800")}, "lone surrogate"),
     ],
 )
-def test_a_bad_transaction_is_refused_with_its_field(more, says):
+def test_invalid_transaction_is_rejected_with_its_field(more, says):
     failure = refusal(validation.check_transaction, transaction(**{"sequence": 1, **more}))
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert says in failure.message
 
 
-def test_the_field_of_a_bad_operation_says_which_one():
+def test_error_names_the_index_of_the_invalid_operation():
     bad = transaction(write("k"), write("k", b"nul"), sequence=1)
     assert refusal(validation.check_transaction, bad).message.startswith("operations[1].value")
 
@@ -260,18 +263,18 @@ def test_a_client_id_has_sixteen_bytes():
         ),
     ],
 )
-def test_what_is_too_large_names_the_limit(made, limit):
+def test_oversized_input_names_the_limit(made, limit):
     failure = refusal(validation.check_transaction, made)
     assert failure.reason is Reason.TOO_LARGE
     assert failure.limit.name == limit
     assert failure.limit.actual > failure.limit.maximum
 
 
-def test_what_passes_has_a_shape_the_engine_takes():
+def test_validated_transaction_passes_the_engines_shape_check():
     good = transaction(write("k"), sequence=2, preconditions=[version_is("k", 0)])
-    assert validation.shape_fault(Submission(0, 1, b""), good, marked=False) is None
+    assert validation.shape_fault(Submission(0, 1, b""), good, has_system=False) is None
     assert "acknowledged_through 2" in validation.shape_fault(
-        Submission(0, 2, b""), good, marked=False
+        Submission(0, 2, b""), good, has_system=False
     )
     odd = transaction(Operation("n", "a", "k", 3, b""), sequence=1)
-    assert "unknown kind 3" in validation.shape_fault(Submission(0, 0, b""), odd, marked=False)
+    assert "unknown kind 3" in validation.shape_fault(Submission(0, 0, b""), odd, has_system=False)

@@ -23,7 +23,7 @@ from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
-from statehouse import Erased
+from statehouse import ErasureStatus
 from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
@@ -109,7 +109,7 @@ def test_restore_warns_of_a_stale_backup(backup, tmp_path):
 def test_a_point_outside_of_the_backup_is_refused(backup, tmp_path):
     with pytest.raises(StoreOpenError, match="no commit 9: the history has 1 to 3"):
         restore(backup, tmp_path / "new", **PLACE, at=9)
-    with pytest.raises(StoreOpenError, match="no commit so early"):
+    with pytest.raises(StoreOpenError, match="no commit that early"):
         restore(backup, tmp_path / "new", **PLACE, at=datetime(2001, 1, 1, tzinfo=UTC))
     assert not (tmp_path / "new").exists()
 
@@ -228,7 +228,7 @@ def test_what_is_lost_after_a_restore_is_not_taken_for_trimmed(tmp_path, at):
             assert is_trimmed(record) == (key == "beat")
         rows.write([(Table.RECORDS, place, trimmed_record(record, with_digest=True))], [])
         (fault,) = faults(files.store)
-        assert fault == "version 1 of key 'goal' is trimmed, and no rule ever said so"
+        assert fault == "version 1 of key 'goal' is trimmed, and no retention rule covers it"
     finally:
         files.close()
 
@@ -257,8 +257,8 @@ def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path
     store = make_store(tmp_path, *commits)
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
-    fork = Erased(4, (), (), "default", "f", removed=True)
-    erased = Erased(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
+    fork = ErasureStatus(4, (), (), "default", "f", removed=True)
+    erased = ErasureStatus(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
     listed = tmp_path / "erased"
     listed.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
     with pytest.raises(RecoveryRefused, match="dry run"):
@@ -292,6 +292,15 @@ def test_an_erasure_that_nobody_could_have_made_is_refused(backup, tmp_path):
     with pytest.raises(RecoveryRefused, match="the erasure at commit_ts 9"):
         restore(backup, tmp_path / "new", **PLACE, erasures=[wrong])
     assert not (tmp_path / "new").exists()
+
+
+def test_backup_of_release_0_1_0_is_rejected(tmp_path):
+    store = make_store(tmp_path, write("k"))
+    old = back_up(store, tmp_path / "n1", tmp_path / "old", store_format=3)
+    with pytest.raises(BackupError, match="run commit 868b382c"):
+        restore(old, tmp_path / "new", **PLACE)
+    assert not (tmp_path / "new").exists()
+    store.close()
 
 
 @pytest.mark.parametrize(

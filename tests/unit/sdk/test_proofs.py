@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import repeat
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -74,7 +75,10 @@ bodies = st.builds(
 
 
 def encoded(body):
-    return codec.encode_event_fields(astuple(body), body.level)
+    if body.level == 1:
+        # The format of release 0.1.0, which a converted history still contains.
+        return b"\x01" + msgspec.msgpack.encode(astuple(body)[:8])
+    return codec.encode_event_fields(astuple(body))
 
 
 @given(bodies)

@@ -1,4 +1,4 @@
-"""A store on RocksDB and one on dictionaries, and what writes to them."""
+"""Fixtures: a store on RocksDB or in memory, and a writer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What was active last, in pages, and how often an agent was when: against the plainest answers."""
+"""Recent activity, its pagination and event counts, compared with brute-force results."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def commit(store, writer, *operations, **more):
 
 
 def pages(read, limit):
-    """All rows of a list."""
+    """Returns all rows of a paginated list."""
     rows, before = [], 10**6
     while before:
         found = [row for row in read(before, limit) if row is not None]
@@ -41,7 +41,7 @@ def pages(read, limit):
 
 
 @pytest.mark.parametrize("events_max", [3, 10_000])
-def test_agents_and_folders_come_by_their_last_commit_and_once(
+def test_agents_and_folders_appear_once_ordered_by_last_commit(
     store, writer, monkeypatch, events_max
 ):
     monkeypatch.setattr(recent, "EVENTS_MAX", events_max)
@@ -82,7 +82,7 @@ def test_agents_and_folders_come_by_their_last_commit_and_once(
                 assert [ts for _, ts in found] == sorted(expected.values(), reverse=True)
 
 
-def test_an_agent_has_its_facts_and_a_folder_its_size(store, writer):
+def test_agent_has_its_details_and_folder_its_size(store, writer):
     commit(store, writer, write("k", agent="chat/1"), write("k", agent="a"))
     commit(store, writer, mark(Fork("a", 1), agent="chat/2"))
     commit(store, writer, delete("k", agent="a"))
@@ -97,7 +97,7 @@ def test_an_agent_has_its_facts_and_a_folder_its_size(store, writer):
     assert [row.key for row in a.last.rows] == ["k"]
 
 
-def test_runs_come_by_their_last_commit(store, writer):
+def test_runs_are_ordered_by_last_commit(store, writer):
     for run_id, agent in (("r1", "a"), ("r2", "b"), ("r1", "b"), ("", "a"), ("r3", "a")):
         commit(store, writer, write("k", agent=agent), metadata=Metadata(run_id=run_id))
     with store.view() as view:
@@ -117,7 +117,7 @@ def test_runs_come_by_their_last_commit(store, writer):
         assert [row.run_id for row in runs("b", "r2")] == ["r2"]
 
 
-def test_events_are_counted_across_forks_and_names_used_again(store, writer):
+def test_events_are_counted_across_forks_and_reused_names(store, writer):
     expected = {"a": [0], "f": [0]}
 
     def made(*operations, **counts):

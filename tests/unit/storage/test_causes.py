@@ -1,4 +1,4 @@
-"""Which version gave a field its value: exact, whatever the text looks like."""
+"""Provenance: which version set each field of a value, and which commits caused a commit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ JSON = Kind.JSON.value
 
 
 def blamed(*values, kinds=None):
-    """Of the last of these versions, counted from 1: each field and the version that set it."""
+    """Returns each field of the last version, with the version (from 1) that set it."""
     numbered = [*zip(kinds or [JSON] * len(values), values, range(1, len(values) + 1), strict=True)]
     origins = FieldOrigins(*numbered[-1])
     for older in reversed(numbered[:-1]):
@@ -37,19 +37,19 @@ def blamed(*values, kinds=None):
         (b"123456789012345678901234567890", b" 123456789012345678901234567890"),
     ],
 )
-def test_texts_that_say_the_same_are_the_same(one, other):
+def test_equivalent_json_texts_are_the_same(one, other):
     assert same(one, other)
     assert same(other, one)
 
 
-def test_what_differs_differs():
+def test_different_values_differ():
     texts = [b"1", b"1.0", b"true", b'"1"', b"null", b"0", b"-0.0", b"0.0", b"false", b"[]", b"{}"]
     texts += [b"[1]", b"[1.0]", b"[true]", b"9007199254740993", b"9007199254740992", b'"true"']
     for number, one in enumerate(texts):
         assert [other for other in texts if same(one, other)] == [texts[number]]
 
 
-def test_texts_that_cannot_be_read_differ_unless_they_are_equal():
+def test_invalid_json_differs_unless_identical():
     assert same(b"nonsense", b"nonsense")
     assert not same(b"nonsense", b"1")
 
@@ -61,29 +61,29 @@ def test_only_objects_have_fields():
     assert fields_of(Kind.BYTES.value, b'{"a":1}') is None
 
 
-def test_a_field_was_set_where_its_value_began():
+def test_field_is_blamed_on_the_version_that_introduced_its_value():
     versions = [b'{"x":1}', b'{"x":2}', b'{"x":2,"y":1}', b'{"y":2,"x":2}']
     assert blamed(*versions) == [("y", 4), ("x", 2)]
 
 
-def test_a_value_that_came_back_was_set_when_it_came_back():
+def test_restored_value_is_blamed_on_the_restoring_version():
     assert blamed(b'{"x":1}', b'{"x":2}', b'{"x":1}') == [("x", 3)]
     assert blamed(b'{"x":1}', b"{}", b'{"x":1}') == [("x", 3)]
 
 
-def test_a_delete_or_another_kind_between_sets_all_anew():
+def test_intervening_delete_or_other_kind_resets_all_fields():
     others = [(Kind.TOMBSTONE.value, b""), (Kind.BYTES.value, b'{"x":1}'), (JSON, b"1")]
     for kind, between in others:
         found = blamed(b'{"x":1}', between, b'{"x":1}', kinds=[JSON, kind, JSON])
         assert found == [("x", 3)]
 
 
-def test_what_was_there_from_the_first_was_set_by_the_first():
+def test_unchanged_field_is_blamed_on_the_first_version():
     assert blamed(b'{"x":1}') == [("x", 1)]
     assert blamed(b'{"x":1}', b'{ "x": 1 }', b'{"x":1}') == [("x", 1)]
 
 
-def test_no_older_version_is_needed_once_all_are_settled():
+def test_search_stops_once_all_fields_are_resolved():
     origins = FieldOrigins(JSON, b'{"x":1,"y":1}', 9)
     origins.add_older(JSON, b'{"x":1,"y":2}', 8)
     assert not origins.complete
@@ -94,11 +94,11 @@ def test_no_older_version_is_needed_once_all_are_settled():
     assert FieldOrigins(JSON, b"[1]", 1).complete
 
 
-def test_of_a_name_given_twice_the_last_counts():
+def test_last_duplicate_field_wins():
     assert blamed(b'{"x":1,"x":2}', b'{"x":2}') == [("x", 1)]
 
 
-# -- The way back from a commit
+# -- Searching for causes
 
 
 def walked(start, causes, limit=1000):
@@ -111,22 +111,22 @@ def walked(start, causes, limit=1000):
     return found
 
 
-def test_a_commit_without_causes_is_alone():
+def test_commit_without_causes_yields_only_itself():
     assert walked(7, {}) == [(7, 0)]
 
 
-def test_the_nearest_come_first_and_the_latest_of_them():
+def test_causes_are_ordered_by_distance_then_latest_first():
     causes = {9: [3, 5], 5: [4, 1], 3: [2], 4: [2]}
     assert walked(9, causes) == [(9, 0), (5, 1), (3, 1), (4, 2), (2, 2), (1, 2)]
 
 
-def test_each_commit_comes_once_at_its_least_distance():
+def test_each_commit_appears_once_at_its_shortest_distance():
     causes = {9: [8, 1, 8], 8: [7, 1], 7: [1]}
     assert walked(9, causes) == [(9, 0), (8, 1), (1, 1), (7, 2)]
 
 
 @pytest.mark.parametrize("limit", range(6))
-def test_a_limit_cuts_the_end(limit):
+def test_limit_truncates_the_result(limit):
     causes = {9: [3, 5], 5: [4, 1], 3: [2], 4: [2]}
     assert walked(9, causes, limit) == walked(9, causes)[:limit]
 
@@ -145,11 +145,11 @@ def test_memory_is_bounded_and_no_cause_is_missed(seed):
         found.append((cause.commit_ts, cause.distance))
         for commit_ts in causes[cause.commit_ts]:
             search.add(commit_ts)
-            assert len(search._beyond) <= 60
+            assert len(search._next_frontier) <= 60
     assert found == everything[:30]
 
 
-def test_a_cause_names_the_keys_that_were_read_unless_all_counts():
+def test_cause_lists_the_keys_read_unless_all_are_relevant():
     search = CauseSearch(9, "k", 10)
     assert search.next() == (9, 0, {"k"})
     for commit_ts, key in [(5, "a"), (5, "b"), (4, "a"), (4, None), (4, "b")]:
@@ -173,5 +173,5 @@ def test_a_cause_names_the_keys_that_were_read_unless_all_counts():
         ],
     ],
 )
-def test_a_merge_names_its_source_and_odd_metadata_names_none(extra, source):
+def test_merge_source_is_parsed_and_invalid_metadata_is_ignored(extra, source):
     assert merge_source(Metadata(extra=tuple(extra.items()))) == source

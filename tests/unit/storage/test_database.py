@@ -1,4 +1,4 @@
-"""One RocksDB: batches, walks, its users, and errors that are never taken for an end."""
+"""The RocksDB wrapper: batches, scans, reference counting and error reporting."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_rows_are_written_and_deleted_together(database):
     assert database.get(Table.EVENTS, b"b") == b"row of b"
 
 
-def test_tables_are_apart(database):
+def test_tables_are_independent(database):
     put(database, b"a")
     assert database.get(Table.RECORDS, b"a") is None
     assert database.first(Table.RECORDS, b"") is None
@@ -60,7 +60,7 @@ def test_seeks_find_the_nearest(database):
     assert database.last(Table.EVENTS, b"a") is None
 
 
-def test_walks_keep_to_their_prefix(database):
+def test_scans_stay_within_their_prefix(database):
     put(database, b"a1", b"b1", b"b2", b"b3", b"c1")
     forward = database.forward(Table.EVENTS, b"b2", b"b")
     assert [key for key, _ in forward] == [b"b2", b"b3"]
@@ -71,7 +71,7 @@ def test_walks_keep_to_their_prefix(database):
 
 @pytest.mark.parametrize("prefix", [b"", b"a/", b"b", b"c"])
 @pytest.mark.parametrize("rest", [b"", b"05", b"19", b"99"])
-def test_batches_have_the_events_of_the_walk(database, prefix, rest):
+def test_batches_contain_the_rows_of_the_scan(database, prefix, rest):
     start = prefix + rest
     put(database, *[b"a/%02d" % number for number in range(20)], b"b1", b"b2")
     batches = database.batches(Table.EVENTS, start, prefix)
@@ -84,7 +84,7 @@ def test_batches_have_the_events_of_the_walk(database, prefix, rest):
     wanted=st.sets(st.integers(0, 60)),
     backward=st.booleans(),
 )
-def test_some_rows_are_found_as_by_looking_up_each(database_once, there, wanted, backward):
+def test_get_many_matches_individual_gets(database_once, there, wanted, backward):
     gone = [(Table.EVENTS, key) for key, _ in database_once.forward(Table.EVENTS, b"", b"")]
     database_once.write([], gone)
     put(database_once, *[b"%02d" % number for number in there])
@@ -93,19 +93,19 @@ def test_some_rows_are_found_as_by_looking_up_each(database_once, there, wanted,
     assert found == [database_once.get(Table.EVENTS, key) for key in keys]
 
 
-def test_a_database_with_other_tables_is_refused_in_words(tmp_path):
+def test_database_with_other_tables_is_rejected(tmp_path):
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     older = Rdict(str(tmp_path / "db"), options)
     for table in list(Table)[:-1]:
         older.create_column_family(table.name, Options(raw_mode=True))
     older.close()
-    with pytest.raises(StoreOpenError, match="of another format: run the version that wrote it"):
+    with pytest.raises(StoreOpenError, match="another format: run the version that wrote it"):
         Database(tmp_path / "db")
 
 
-def test_the_cache_holds_what_is_large(database):
-    """The filter of a large file, asked by every get, must not be read from disk each time."""
+def test_cache_holds_large_blocks(database):
+    """Every get consults the filter of a large file, so it must not be reread from disk."""
     database.write([(Table.EVENTS, b"k", os.urandom(4_000_000))], [])
     database._tables[Table.EVENTS].flush()
     before = options._cache.get_usage()
@@ -113,14 +113,14 @@ def test_the_cache_holds_what_is_large(database):
     assert options._cache.get_usage() - before > 4_000_000
 
 
-def test_a_missing_database_is_refused_and_not_made(tmp_path):
+def test_missing_database_is_rejected_and_not_created(tmp_path):
     with pytest.raises(StoreOpenError, match="cannot be opened"):
         Database(tmp_path / "none", create=False)
     with pytest.raises(StoreOpenError, match="cannot be opened"):
         Database(tmp_path / "none", create=False)
 
 
-def test_a_sync_that_fails_is_not_passed_over(database, monkeypatch):
+def test_failed_sync_is_reported(database, monkeypatch):
     def fail(handle):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -130,7 +130,7 @@ def test_a_sync_that_fails_is_not_passed_over(database, monkeypatch):
         database.sync()
 
 
-def test_it_is_closed_when_the_last_user_is_done(database):
+def test_last_release_closes_the_database(database):
     closed = []
     database.on_close(lambda: closed.append(True))
     database.retain()
@@ -143,7 +143,7 @@ def test_it_is_closed_when_the_last_user_is_done(database):
         database.retain()
 
 
-def test_a_walk_under_way_keeps_the_files_readable(database):
+def test_open_scan_keeps_the_files_readable(database):
     put(database, *[b"%03d" % number for number in range(300)])
     walk = database.forward(Table.EVENTS, b"", b"")
     next(walk)
@@ -154,7 +154,7 @@ def test_a_walk_under_way_keeps_the_files_readable(database):
     assert sum(map(len, batches)) == 299
 
 
-def test_a_damaged_row_on_a_walk_is_an_error_and_not_the_end(tmp_path):
+def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
     with closing(_Released(Database(tmp_path / "db", create=True))) as made:
         for number in range(2000):
             put(made.database, b"%06d" % number)

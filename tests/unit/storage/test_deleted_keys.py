@@ -1,4 +1,4 @@
-"""Lists leap over deleted keys, of forks and after removals too, and never over live ones."""
+"""Scans skip deleted keys but never live ones, also in forks and after removals."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def list_keys(view, agent, prefix="", **page):
 
 
 class Steps:
-    """Random writes to agents that are forked, removed and forked again, and what they hold."""
+    """Random writes, forks and removals, with the expected state of each agent."""
 
     def __init__(self, store, seed):
         self.store, self.random, self.writer = store, Random(seed), Writer()
@@ -38,9 +38,9 @@ class Steps:
         self.exists = set()
         self.views = []
         self.past = [{"p": {}, "f": {}, "g": {}}]
-        """What was held after each commit."""
+        """The state after each commit."""
         self.lives = {agent: [(0, 0, "", 0)] for agent in "pfg"}
-        """The removal before, and for a fork its commit, its parent and its point."""
+        """The preceding removal, and for a fork its commit, parent and fork point."""
 
     def step(self):
         agent = self.random.choice("pffgg")
@@ -70,7 +70,7 @@ class Steps:
         self.past.append({agent: dict(keys) for agent, keys in self.held.items()})
 
     def at(self, agent, commit_ts):
-        """What an agent held, or its parent before the fork."""
+        """The state of an agent, or of its parent before the fork."""
         _, forked_at, parent, point = [life for life in self.lives[agent] if life[0] <= commit_ts][
             -1
         ]
@@ -97,7 +97,7 @@ class Steps:
 
 
 @pytest.mark.parametrize("deleted_max", [1, 3])
-def test_every_list_has_what_is_there(store, monkeypatch, deleted_max):
+def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_max):
     monkeypatch.setattr(records, "_DELETED_MAX", deleted_max)
     steps = Steps(store, deleted_max)
     for _ in range(150):
@@ -115,7 +115,7 @@ def test_every_list_has_what_is_there(store, monkeypatch, deleted_max):
 
 
 @pytest.mark.parametrize("how", ["fork", "removal"])
-def test_a_drained_prefix_is_walked_once(store, monkeypatch, how):
+def test_drained_prefix_is_scanned_once(store, monkeypatch, how):
     writer = Writer()
     keys = [f"job/{number:04}" for number in range(1000)]
     store.commit(writer.submit(*[write(key) for key in keys], write("z")))
@@ -137,7 +137,7 @@ def test_a_drained_prefix_is_walked_once(store, monkeypatch, how):
                 list_keys(view, agent, prefix, reverse=reverse)
     assert len(walked) > 1000
     for number in range(20):
-        # What comes and goes in the middle costs little.
+        # Keys that are created and deleted in the middle stay cheap.
         store.commit(writer.submit(write(f"job/{number * 40:04}", agent=agent)))
         del walked[:]
         with store.view() as view:
@@ -146,7 +146,7 @@ def test_a_drained_prefix_is_walked_once(store, monkeypatch, how):
         store.commit(writer.submit(delete(f"job/{number * 40:04}", agent=agent)))
 
 
-def test_what_the_parent_had_deleted_before_the_fork_is_listed_at_earlier_points(store):
+def test_keys_the_parent_deleted_before_the_fork_appear_at_earlier_points(store):
     writer = Writer()
     keys = [f"job/{number:02}" for number in range(40)]
     store.commit(writer.submit(*[write(key) for key in keys]))

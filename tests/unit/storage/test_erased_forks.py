@@ -73,7 +73,7 @@ def test_no_read_through_the_fork_returns_an_inherited_value(agent):
 @pytest.mark.parametrize(
     ("level", "total"), [(MASKED_ERASURE_LEVEL, 1), (MASKED_ERASURE_LEVEL - 1, 43)]
 )
-def test_a_sum_does_not_build_on_a_masked_value(level, total):
+def test_increment_does_not_build_on_a_masked_value(level, total):
     history = erased_between_two_forks(level=level)
     assert history.commit(add("k", 1, agent="g")).results[0].number == total
 
@@ -103,7 +103,7 @@ def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(level, erasur
     assert answer.reason == Reason.INVALID_ARGUMENT
 
 
-def test_a_fork_is_not_told_of_erasures_of_keys_that_it_never_inherited():
+def test_fork_does_not_see_erasures_of_keys_it_never_inherited():
     history = History()
     history.commit(write("k"))
     history.fork("a", "f")
@@ -126,7 +126,7 @@ def test_fork_replay_omits_a_large_erasure_of_keys_that_it_did_not_inherit():
         assert [event.commit_ts for event in view.events("default", "f") if event] == [1, 2]
 
 
-def test_a_preview_says_when_it_has_not_looked_at_all_forks(monkeypatch):
+def test_preview_reports_when_it_has_not_examined_all_forks(monkeypatch):
     monkeypatch.setattr(erasure_preview, "RELATED_MAX", 1)
     with erased_between_two_forks().store.view() as view:
         rows = list(view.preview_erasure("default", "a", Erasure(), lambda _: True))

@@ -1,4 +1,4 @@
-"""An erased value is gone at every point, and the record stays sound."""
+"""An erased value is gone at every point in history, and the history still verifies."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def writer():
 
 
 def go_on(store):
-    """Lets log entries do the steps that are left; returns how many there were."""
+    """Applies log entries until all erasures complete; returns the number of steps."""
     steps = 0
     while store.store.head.erasures:
         store.apply(group(erases=True))
@@ -50,7 +50,7 @@ def keys(view, agent="a", at=None):
     return [key for key in view.keys("default", agent, at=at) if key]
 
 
-def test_the_value_before_a_second_write_of_one_commit_reads_as_erased(store, writer):
+def test_first_of_two_writes_in_one_commit_reads_as_erased(store, writer):
     store.commit(writer.submit(write("k", b"1"), write("k", b"2")))
     erase(store, writer, key="k")
     with store.view() as view:
@@ -59,7 +59,7 @@ def test_the_value_before_a_second_write_of_one_commit_reads_as_erased(store, wr
     assert (before.version, before.kind, before.value, before.erased) == (1, 0, b"", True)
 
 
-def test_no_row_holds_it_any_more(store, writer):
+def test_no_row_contains_the_erased_value(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("other", b'"open"')))
     store.commit(writer.submit(write("k", b'"secret too"')))
     assert erase(store, writer, key="k") == 1
@@ -77,7 +77,7 @@ def test_no_row_holds_it_any_more(store, writer):
 
 
 @pytest.mark.parametrize("scope", [{"prefix": "p/"}, {}])
-def test_all_with_a_prefix_or_all_are_erased_in_steps(store, writer, scope, monkeypatch):
+def test_prefix_or_agent_is_erased_in_steps(store, writer, scope, monkeypatch):
     monkeypatch.setattr(limits, "ERASURE_ROWS_MAX", 3)
     store.commit(writer.submit(*[write(f"p/{number}", b'"secret"') for number in range(9)]))
     store.commit(writer.submit(write("q", b'"open"')))
@@ -88,7 +88,7 @@ def test_all_with_a_prefix_or_all_are_erased_in_steps(store, writer, scope, monk
         assert keys(view) == (["q"] if scope else [])
 
 
-def test_what_was_written_later_than_asked_stays(store, writer):
+def test_versions_after_the_cutoff_are_kept(store, writer):
     store.commit(writer.submit(write("k", b'"secret"')))
     store.commit(writer.submit(write("k", b'"kept"')))
     erase(store, writer, before=2)
@@ -98,7 +98,7 @@ def test_what_was_written_later_than_asked_stays(store, writer):
         assert view.get("default", "a", "k").value == b'"kept"'
 
 
-def test_forks_lose_what_they_inherit_and_a_fork_takes_nothing_from_its_parent(store, writer):
+def test_erasure_propagates_to_forks_but_not_to_parents(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("l", b'"parent"')))
     store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
     erase(store, writer, key="k")
@@ -112,7 +112,7 @@ def test_forks_lose_what_they_inherit_and_a_fork_takes_nothing_from_its_parent(s
         assert keys(view) == ["l"]
 
 
-def test_nobody_writes_or_reads_an_agent_meanwhile_and_then_the_same_op_id_does(store, writer):
+def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store, writer):
     store.commit(writer.submit(write("k")))
     store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
     store.commit(writer.submit(mark(Erasure(), agent="a")))
@@ -138,7 +138,7 @@ def test_nobody_writes_or_reads_an_agent_meanwhile_and_then_the_same_op_id_does(
         assert isinstance(store.commit(attempt)[0], Committed)
 
 
-def test_no_condition_from_before_holds(store, writer):
+def test_earlier_preconditions_fail_after_erasure(store, writer):
     store.commit(writer.submit(write("k")))
     erase(store, writer)
     (answer,) = store.commit(
@@ -147,14 +147,14 @@ def test_no_condition_from_before_holds(store, writer):
     assert answer.reason == Reason.CONFLICT
 
 
-def test_a_retry_gets_its_first_answer_though_its_value_is_gone(store, writer):
+def test_retry_returns_the_original_result_after_erasure(store, writer):
     attempt = writer.submit(write("k", b'"secret"'))
     (first,) = store.commit(attempt)
     erase(store, writer)
     assert store.commit(attempt) == [first]
 
 
-def test_a_value_that_nobody_erased_is_a_fault(store, writer):
+def test_erased_value_without_an_erasure_fails_verification(store, writer):
     store.commit(writer.submit(write("k", b'"secret"')))
     ((key, row),) = [
         (key, row) for key, row in store.tables()[Table.RECORDS].items() if b"secret" in row
@@ -162,10 +162,10 @@ def test_a_value_that_nobody_erased_is_a_fault(store, writer):
     store.rows.write([(Table.RECORDS, key, codec.erased_record(row))], [])
     with store.view() as view:
         last = [row for row in view.verify() if row][-1]
-        assert "no erasure names it" in last.fault
+        assert "no erasure covers it" in last.fault
 
 
-def test_what_is_erased_of_a_removed_agent_is_on_no_list(store, writer):
+def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("l", b'"open"')))
     store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
     store.commit(writer.submit(mark(Removal())))
@@ -184,7 +184,7 @@ def test_what_is_erased_of_a_removed_agent_is_on_no_list(store, writer):
         assert keys(view) == ["l"]
 
 
-def test_who_still_reads_what_is_removed_and_erased_is_told_so(store, writer):
+def test_open_view_sees_the_erasure_of_a_removed_agent(store, writer):
     store.commit(writer.submit(write("k", b'"secret"')))
     with store.view() as view:
         store.commit(writer.submit(mark(Removal())))
@@ -193,7 +193,7 @@ def test_who_still_reads_what_is_removed_and_erased_is_told_so(store, writer):
         assert keys(view) == list(view.scan("default", "a")) == []
 
 
-def test_an_erasure_between_two_lives_is_an_event_of_neither(store, writer):
+def test_erasure_between_generations_belongs_to_neither(store, writer):
     store.commit(writer.submit(write("k"), write("k", agent="p")))
     store.commit(writer.submit(mark(Removal())))
     erase(store, writer)
@@ -209,7 +209,7 @@ def test_an_erasure_between_two_lives_is_an_event_of_neither(store, writer):
         assert events(2, follows=True) == [2, 3, 5], "who follows sees all of it, in order"
 
 
-def test_a_name_that_is_used_anew_gives_no_version_of_before_again(store, writer):
+def test_reused_name_does_not_repeat_versions(store, writer):
     store.commit(writer.submit(write("k")))
     erase(store, writer)
     with store.view() as view:

@@ -1,4 +1,4 @@
-"""Values of many events read together: the same values, none of them missed, none too many."""
+"""Reading values ahead returns the same values with bounded memory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def store_of(*commits):
     newest_first=st.booleans(),
     with_proof=st.booleans(),
 )
-def test_events_are_the_same_however_many_are_read_at_once(
+def test_read_ahead_size_does_not_affect_events(
     commits, read_ahead, scope, prefix, newest_first, with_proof
 ):
     view = store_of(*commits).view()
@@ -81,7 +81,7 @@ def _is_of(row_key, name, version):
 
 
 class Counted:
-    """Rows of which it is told how many bytes of values were read."""
+    """Rows that count the bytes of values read."""
 
     def __init__(self, rows):
         self._rows = rows
@@ -99,7 +99,7 @@ class Counted:
         return row
 
 
-def test_what_is_read_ahead_is_bounded():
+def test_read_ahead_is_bounded():
     small, large = 16, READ_AHEAD_BYTES_MAX // 2
     sizes = [small] * 100 + [large] * 100
     store = store_of(*[[write(f"k{n:03}", b"x" * size)] for n, size in enumerate(sizes)])
@@ -119,7 +119,7 @@ def test_no_more_is_read_than_needed():
     assert rows.read_bytes <= 10 * (9 + 16 + 20)
 
 
-def test_events_of_many_values_let_other_calls_run_between_them():
+def test_events_with_many_values_yield_to_other_calls():
     many = 2 * YIELD_AFTER_ROWS
     writes = [write(f"k{number:03}") for number in range(many)]
     store = store_of(*[writes] * 30)

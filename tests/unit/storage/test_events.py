@@ -1,4 +1,4 @@
-"""All events in a row, and an agent's among them: each once, and what is lost is missed."""
+"""Event scans return each event once and detect missing ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from statehouse_server.core import codec
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.system_records import Fork
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.events import _SAMPLE, _STRETCH_MAX, Events
+from statehouse_server.storage.events import _SAMPLE, _WINDOW_MAX, Events
 from statehouse_server.storage.table_rows import MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
@@ -19,7 +19,7 @@ from tests.oracle.writing import Writer, group, mark, write
 
 
 def store_of(agents):
-    """A store with a commit for each letter, by the agent of that name."""
+    """A store with one commit per letter, by the agent of that name."""
     store, writer = MemoryStore(), Writer()
     store.apply(group(*[writer.submit(write("k", agent=agent)) for agent in agents]))
     return store
@@ -29,16 +29,16 @@ def told(view, *scope, **only):
     return [event.commit_ts for event in view.events(*scope, **only) if event is not None]
 
 
-# An agent alone, then rarely, then nearly alone: whichever way they are found changes between.
+# Dense, sparse, then nearly dense: the scan strategy changes in between.
 mixed = st.lists(
-    st.tuples(st.sampled_from(["a", "b", "ab", "aaaaaaaab"]), st.integers(1, 2 * _STRETCH_MAX)),
+    st.tuples(st.sampled_from(["a", "b", "ab", "aaaaaaaab"]), st.integers(1, 2 * _WINDOW_MAX)),
     min_size=1,
     max_size=4,
 ).map(lambda parts: "".join((pattern * count)[:count] for pattern, count in parts))
 
 
 @given(agents=mixed, first=st.integers(1, 50), cut=st.integers(0, 50))
-def test_each_event_of_an_agent_comes_once_in_dense_and_sparse_stretches(agents, first, cut):
+def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, cut):
     view = store_of(agents).view()
     last = len(agents) - cut
     wanted = [n for n, agent in enumerate(agents, 1) if agent == "a" and first <= n <= last]
@@ -55,8 +55,10 @@ def test_each_event_of_an_agent_comes_once_in_dense_and_sparse_stretches(agents,
     prefix=st.sampled_from(["", "k1"]),
     read_ahead=st.sampled_from([1, 512]),
 )
-def test_forwards_is_backwards_the_other_way_round(parts, forked_after, agent, prefix, read_ahead):
-    # Backwards each event is looked up in the agent's list, so neither knows of the other.
+def test_forward_scan_is_the_reverse_of_the_backward_scan(
+    parts, forked_after, agent, prefix, read_ahead
+):
+    # The backward scan uses only the agent's index, so the two are independent.
     store, writer = MemoryStore(), Writer()
     for number, (agents, times) in enumerate(parts):
         if number == forked_after and store.head.commit_ts:
@@ -78,10 +80,10 @@ def test_forwards_is_backwards_the_other_way_round(parts, forked_after, agent, p
         assert forwards == backwards[::-1]
 
 
-def test_where_an_agent_writes_in_bursts_others_are_passed_over_no_further_than_it_wrote(
+def test_overscan_after_a_burst_is_bounded_by_its_length(
     monkeypatch,
 ):
-    view = store_of(("a" * _SAMPLE + "b" * (_STRETCH_MAX - _SAMPLE)) * 4).view()
+    view = store_of(("a" * _SAMPLE + "b" * (_WINDOW_MAX - _SAMPLE)) * 4).view()
     decoded = []
     decode = codec.decode_event
     monkeypatch.setattr(codec, "decode_event", lambda row: decoded.append(row) or decode(row))
@@ -92,7 +94,7 @@ def test_where_an_agent_writes_in_bursts_others_are_passed_over_no_further_than_
 @pytest.mark.parametrize("scope", [(), ("default",), ("default", "a")])
 @pytest.mark.parametrize("newest_first", [False, True])
 @given(first=st.integers(1, 60), last=st.integers(1, 60), gone=st.integers(1, 60))
-def test_an_event_that_is_gone_is_missed(scope, newest_first, first, last, gone):
+def test_missing_event_is_detected(scope, newest_first, first, last, gone):
     store = store_of("a" * 60)
     del store.rows.tables[Table.EVENTS][u64(gone)]
     bounds = {"start_ts": first, "end_ts": last, "newest_first": newest_first}
@@ -125,7 +127,7 @@ def events_in(database, rows):
 
 
 @pytest.mark.parametrize("gone", range(1, 31))
-def test_an_event_that_is_gone_from_a_database_is_missed(database, gone):
+def test_event_missing_from_rocksdb_is_detected(database, gone):
     events = events_in(database, {n: b"%d" % n for n in range(1, 31) if n != gone})
     with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
         list(events.every(1, 30))
@@ -133,7 +135,7 @@ def test_an_event_that_is_gone_from_a_database_is_missed(database, gone):
     assert len(list(events.every(gone + 1, 30))) == 30 - gone
 
 
-def test_of_large_events_few_are_held_at_once(database):
+def test_few_large_events_are_held_in_memory_at_once(database):
     large = 2_000_000
     events = events_in(database, dict.fromkeys(range(1, 31), b"x" * large))
     tracemalloc.start()

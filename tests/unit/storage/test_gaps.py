@@ -1,4 +1,4 @@
-"""What is remembered of deleted keys never hides one that holds a value."""
+"""The tombstone range cache never hides a key that has a value."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "look"]), st.sample
 
 
 def look(gaps, live, key):
-    """Finds the next live key as a walk does, and remembers the way there."""
+    """Finds the next live key as a scan does, and caches the gap before it."""
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
     found = min((one for one in live if one >= end), default=None)
@@ -28,7 +28,7 @@ def look_back(gaps, live, key):
 
 
 @given(STEPS)
-def test_the_next_live_key_is_found_whatever_is_remembered(steps):
+def test_next_live_key_is_found_regardless_of_cached_gaps(steps):
     gaps, live = TombstoneRangeCache(), set()
     for step, key in steps:
         if step == "put":
@@ -41,7 +41,7 @@ def test_the_next_live_key_is_found_whatever_is_remembered(steps):
             look_back(gaps, live, key)
 
 
-def test_a_gap_is_not_believed_if_a_key_was_written_into_it_meanwhile():
+def test_gap_is_discarded_after_a_concurrent_write_into_it():
     gaps = TombstoneRangeCache()
     before = gaps.writes
     gaps.fill([b"c"])
@@ -51,7 +51,7 @@ def test_a_gap_is_not_believed_if_a_key_was_written_into_it_meanwhile():
     assert gaps.around(b"b") == (b"a", b"c")
 
 
-def test_only_so_many_gaps_are_kept(monkeypatch):
+def test_number_of_gaps_is_bounded(monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.mvcc.tombstone_ranges._GAPS_MAX", 2)
     gaps = TombstoneRangeCache()
     for begin in (b"a", b"c", b"e"):

@@ -1,4 +1,4 @@
-"""What a view says of how a state came to be: versions, blame, explanations, differences."""
+"""History queries: versions, blame, explanations and diffs."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class TestBlame:
             assert [row.last.record.key for row in view.blame("default", "a", at=1)] == ["j", "k"]
             assert [row.last.record.key for row in view.blame("default", "a", "j")] == ["j"]
 
-    def test_each_field_too(self, store, writer):
+    def test_each_field_has_the_commit_that_set_it(self, store, writer):
         for number, value in enumerate((b'{"x":1,"y":1}', b'{"x":1,"y":2}', b'{"z":[],"x":1}')):
             made = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
             store.commit(made, at_us=START_US + number)
@@ -83,7 +83,7 @@ class TestBlame:
             (row,) = view.blame("default", "a", fields=True, at=2)
             assert [(one.field, one.version) for one in row.fields] == [("x", 1), ("y", 2)]
 
-    def test_fields_without_number_are_refused_before_they_fill_the_memory(self, store, writer):
+    def test_too_many_fields_are_rejected_before_exhausting_memory(self, store, writer):
         value = b"{%b}" % b",".join(b'"%d":1' % number for number in range(5000))
         metadata = Metadata(reason="r" * 16_000)
         store.commit(writer.submit(write("k", value), metadata=metadata))
@@ -128,7 +128,7 @@ class TestExplain:
         store.commit(writer.submit(write("j")), writer.submit(write("k")))
         return store
 
-    def test_it_goes_back_to_the_roots(self, explained):
+    def test_explanation_reaches_the_root_causes(self, explained):
         with explained.view() as view:
             assert self.shown(view, at=5) == [(5, 0), (4, 1), (2, 1), (3, 2), (1, 2)]
             assert self.shown(view, version=1) == self.shown(view, at=6)
@@ -145,7 +145,7 @@ class TestExplain:
                 ReadRow("default", "a", "n", 0, 0),
             )
 
-    def test_the_key_and_what_led_to_it_have_their_values(self, explained):
+    def test_values_are_included_for_the_key_and_its_causes(self, explained):
         with explained.view() as view:
             rows = list(view.explain("default", "a", "k", 5))
             first, cause, read, *_ = [
@@ -155,7 +155,7 @@ class TestExplain:
             assert (cause, read) == ([("cause", b"1")], [("j", b"1")])
             assert rows[0].event.hash == view.chain_hash_at(5)
 
-    def test_a_fork_knows_why_what_it_inherited_is_so(self, explained, writer):
+    def test_fork_explains_inherited_values(self, explained, writer):
         explained.commit(writer.submit(mark(Fork("a", 5), agent="f")))
         asked = [version_is("k", 1, agent="f")]
         explained.commit(writer.submit(write("own", agent="f"), preconditions=asked))
@@ -167,7 +167,7 @@ class TestExplain:
             inherited = next(view.explain("default", "f", "k"))
             assert inherited.event.operations[0].value == b"5"
 
-    def test_an_explanation_continues_behind_a_merge(self, store, writer):
+    def test_explanation_continues_through_a_merge(self, store, writer):
         store.commit(writer.submit(write("goal"), write("other")))
         store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
         decided = [version_is("goal", 1, agent="f")]
@@ -184,14 +184,14 @@ class TestExplain:
             assert merge.reads == (ReadRow("default", "f", "k", 1, 3),)
             assert [one.value for one in source.event.operations] == [b"3"]
 
-    def test_a_merge_that_names_a_point_to_come_or_a_mark_leads_nowhere(self, store, writer):
+    def test_merge_from_a_future_point_or_system_record_is_ignored(self, store, writer):
         for number, source in enumerate(("a", "a", "\x00cursors"), 1):
             extra = (("merge.source", source), ("merge.source_ts", str(number)))
             store.commit(writer.submit(write("k"), metadata=Metadata(extra=extra)))
         with store.view() as view:
             assert self.shown(view) == [(3, 0)]
 
-    def test_marks_come_whole_and_are_no_reads(self, store, writer):
+    def test_system_records_have_values_and_are_not_reads(self, store, writer):
         store.commit(writer.submit(write("k")))
         label, cursor = mark(Label("l", 1)), mark(Cursor("c", 1))
         asked = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
@@ -207,7 +207,7 @@ class TestDiff:
     def shown(self, rows):
         return [(row.key, row.a and row.a.value, row.b and row.b.value) for row in rows]
 
-    def test_what_was_added_removed_and_changed(self, store, writer):
+    def test_added_removed_and_changed_keys(self, store, writer):
         store.commit(writer.submit(*[write(key, b"1") for key in ("same", "changed", "removed")]))
         store.commit(writer.submit(write("changed", b"2"), write("added", b"2"), delete("removed")))
         with store.view() as view:
@@ -219,13 +219,13 @@ class TestDiff:
             assert self.shown(view.diff("default", "a", 2, "a", 2)) == []
             assert len(self.shown(view.diff("default", "a", 0, "a", 99))) == 3
 
-    def test_a_value_written_anew_does_not_differ_but_another_kind_does(self, store, writer):
+    def test_rewritten_value_does_not_differ_but_another_kind_does(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("j", b"1")))
         store.commit(writer.submit(write("k", b"1"), write("j", b"1", kind=Kind.BYTES)))
         with store.view() as view:
             assert self.shown(view.diff("default", "a", 1, "a", 2)) == [("j", b"1", b"1")]
 
-    def test_two_agents_are_compared_by_what_they_hold(self, store, writer):
+    def test_two_agents_are_compared_by_value(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("k", b"1", agent="b"), write("z")))
         store.commit(writer.submit(write("\uffff", agent="b"), write("\U0001f600")))
         with store.view() as view:

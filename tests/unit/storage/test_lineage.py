@@ -1,4 +1,4 @@
-"""Forks, labels and cursors as a view tells them: on RocksDB and on dictionaries."""
+"""Reading forks, labels and cursors, on RocksDB and in memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def value(view, agent, key="k", at=None):
 
 @pytest.fixture
 def forked(store, writer):
-    """1, 2: a is written; 3: f is a fork of a at 1; 4, 5: each goes its own way; 6: g of f at 5."""
+    """1, 2: write a; 3: fork f from a at 1; 4, 5: both diverge; 6: fork g from f at 5."""
     store.commit(writer.submit(write("k", b"1"), write("old", b"1")))
     store.commit(writer.submit(write("k", b"2"), write("new", b"2")))
     store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
@@ -33,7 +33,7 @@ def forked(store, writer):
 
 
 class TestForks:
-    def test_a_fork_reads_as_its_parent_did_and_then_goes_its_own_way(self, forked):
+    def test_fork_starts_from_its_parent_and_then_diverges(self, forked):
         with forked.view() as view:
             assert [value(view, "f", at=at) for at in range(7)] == [
                 None,
@@ -53,7 +53,7 @@ class TestForks:
             assert [record.value for record in records] == [b"5", b"1", b"5"]
             assert [record.version for record in records] == [2, 1, 1]
 
-    def test_a_tombstone_hides_what_the_parent_has(self, forked, writer):
+    def test_tombstone_hides_the_inherited_value(self, forked, writer):
         forked.commit(writer.submit(delete("old", agent="f"), delete("k", agent="g")))
         with forked.view() as view:
             assert keys_of(view, "f") == ["k", "own"]
@@ -61,7 +61,7 @@ class TestForks:
             assert view.get("default", "g", "k").version == 3
             assert keys_of(view, "g", at=6) == ["k", "old", "own"]
 
-    def test_versions_are_found_on_whichever_level_they_are(self, forked, writer):
+    def test_versions_are_found_in_any_segment(self, forked, writer):
         forked.commit(writer.submit(write("k", b"7", agent="g"), write("k", b"77", agent="g")))
         with forked.view() as view:
             found = [view.get_version("default", "g", "k", number) for number in range(6)]
@@ -73,7 +73,7 @@ class TestForks:
                 *((3, "g"), (4, "g")),
             ]
 
-    def test_its_events_are_its_ancestors_and_then_its_own(self, forked):
+    def test_events_are_the_ancestors_followed_by_its_own(self, forked):
         with forked.view() as view:
             shown = [
                 (event.commit_ts, [told.agent_id for told in event.operations])
@@ -98,7 +98,7 @@ class TestForks:
                 AgentRow("g", 6),
             ]
 
-    def test_a_view_from_before_does_not_know_it(self, store, writer):
+    def test_earlier_view_does_not_see_the_fork(self, store, writer):
         store.commit(writer.submit(write("k")))
         with store.view() as view:
             store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
@@ -114,7 +114,7 @@ class TestForks:
 
 
 class TestLabels:
-    def test_labels_come_in_order_with_the_commits_that_set_them(self, store, writer):
+    def test_labels_are_sorted_and_have_the_commits_that_set_them(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(write("k")))
         store.commit(writer.submit(mark(Label("z", 1)), mark(Label("b", 2))), at_us=START_US + 5)
         store.commit(writer.submit(mark(Label("z", 3)), mark(Label("b", 0))), at_us=START_US + 9)
@@ -126,7 +126,7 @@ class TestLabels:
             assert keys_of(view, "a") == ["k"]
             assert [record.key for record in view.scan("default", "a")] == ["k"]
 
-    def test_a_fork_has_those_set_by_its_point(self, store, writer):
+    def test_fork_inherits_labels_set_before_the_fork_point(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(mark(Label("early", 1))))
         store.commit(writer.submit(mark(Label("late", 1))))
         store.commit(writer.submit(mark(Fork("a", 2), agent="f")))
@@ -134,7 +134,7 @@ class TestLabels:
             assert [row.name for row in view.labels("default", "f")] == ["early"]
             assert view.label("default", "f", "late") is None
 
-    def test_they_are_in_the_events_of_their_agent(self, store, writer):
+    def test_labels_appear_in_the_events_of_their_agent(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
         with store.view() as view:
             assert [event.commit_ts for event in view.events("default", "a")] == [1, 2]
@@ -158,7 +158,7 @@ class TestCursors:
             assert [row.name for row in view.cursors("default")] == ["b"]
             assert view.cursor("default", "z") == CursorRow("z", 0, "", "", 2, 0, False)
 
-    def test_they_wake_nobody_who_follows_the_namespace(self, store, writer):
+    def test_cursors_do_not_appear_in_namespace_events(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(mark(Cursor("c", 1))))
         store.commit(writer.submit(write("k"), mark(Cursor("c", 2))))
         with store.view() as view:

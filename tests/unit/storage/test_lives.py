@@ -1,4 +1,4 @@
-"""A removed agent is gone from then on, and as it was before; its name begins anew."""
+"""Removing an agent keeps its history readable, and reusing its name starts a new generation."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def keys(view, agent="a", at=None):
     return [key for key in view.keys("default", agent, at=at) if key]
 
 
-def test_it_has_no_keys_from_then_on_and_all_before(store, writer):
+def test_removed_agent_has_no_keys_but_keeps_its_history(store, writer):
     store.commit(writer.submit(write("k"), write("l")))
     store.commit(writer.submit(remove()))
     with store.view() as view:
@@ -69,7 +69,7 @@ def test_an_earlier_view_still_lists_it(store, writer):
         assert keys(before) == ["k"]
 
 
-def test_its_name_begins_anew_and_no_old_condition_holds(store, writer):
+def test_reused_name_starts_empty_and_old_preconditions_fail(store, writer):
     store.commit(writer.submit(write("k"), write("other")))
     store.commit(writer.submit(write("busy", agent="b"), write("busy", agent="b")))
     store.commit(writer.submit(remove()))
@@ -95,7 +95,7 @@ def test_its_name_begins_anew_and_no_old_condition_holds(store, writer):
         assert [event.commit_ts for event in view.events("default", "a") if event] == [4]
 
 
-def test_its_forks_go_on_reading_it(store, writer):
+def test_forks_still_read_a_removed_parent(store, writer):
     store.commit(writer.submit(write("k", b"1")))
     store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
     store.commit(writer.submit(remove()))
@@ -108,7 +108,7 @@ def test_its_forks_go_on_reading_it(store, writer):
         assert view.get("default", "a", "k").value == b"2"
 
 
-def test_a_removed_name_may_be_a_fork_and_reads_as_its_parent(store, writer):
+def test_removed_name_can_be_reused_for_a_fork(store, writer):
     store.commit(writer.submit(write("own"), write("k", b"old")))
     store.commit(writer.submit(write("k", b"parent", agent="p")))
     store.commit(writer.submit(remove()))
@@ -181,7 +181,7 @@ def test_a_fork_of_a_fork_cannot_reach_an_earlier_generation_of_an_ancestor(stor
     assert isinstance(answer, Committed)
 
 
-def test_removing_nobody_is_refused(store, writer):
+def test_removing_a_missing_agent_is_rejected(store, writer):
     store.commit(writer.submit(write("k")))
     store.commit(writer.submit(remove()))
     for agent in ("a", "nobody"):
@@ -189,7 +189,7 @@ def test_removing_nobody_is_refused(store, writer):
         assert answer.reason == Reason.AGENT_NOT_FOUND
 
 
-def test_its_claim_ends_with_it(store, writer):
+def test_removal_ends_the_claim(store, writer):
     store.commit(writer.submit(write("k")))
     (claim,) = store.commit(writer.submit(mark(Lease("", "me", 5_000_000), agent="a")))
     for others in (write("k"), remove()):
@@ -211,10 +211,10 @@ class Generation:
 
 
 def random_history(random, store, writer):
-    """Commits at random; returns all agents with their keys and values after each commit.
+    """Commits randomly; returns all agents with their keys and values after each commit.
 
-    A fork has its parent's past, back to the removal of whoever had its name before. It has nothing
-    of other agents that had the parent's name.
+    A fork has its parent's history, back to the previous removal of its own name. It inherits
+    nothing from other agents that had the parent's name.
     """
     states, generations = [{}], [{}]
     removed_at = {}
@@ -263,7 +263,7 @@ def random_history(random, store, writer):
     return states
 
 
-def test_all_that_was_can_be_read_at_every_point():
+def test_every_past_state_is_readable():
     for seed in range(150):
         store = Dictionaries(None)
         states = random_history(Random(seed), store, Writer())
@@ -280,7 +280,7 @@ def test_all_that_was_can_be_read_at_every_point():
 
 
 def a_fork_under_a_removed_name(store, writer):
-    """Commits 1 and 2 are of the agent before, 3 and 4 of the parent, 5 removes, 6 forks."""
+    """Commits 1 and 2 write the earlier agent, 3 and 4 the parent; 5 removes, 6 forks."""
     store.commit(writer.submit(write("k", b'{"x":1,"old":1}')))
     store.commit(writer.submit(write("k", b'{"x":1,"old":2}')))
     store.commit(writer.submit(write("k", b'{"x":1}', agent="p")))
@@ -289,7 +289,7 @@ def a_fork_under_a_removed_name(store, writer):
     store.commit(writer.submit(mark(Fork("p", 4), agent="a")))
 
 
-def test_a_fork_under_a_removed_name_has_its_parents_history_alone(store, writer):
+def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
     a_fork_under_a_removed_name(store, writer)
     key = "default", "a", "k"
     with store.view() as view:
@@ -308,7 +308,7 @@ def test_a_fork_under_a_removed_name_has_its_parents_history_alone(store, writer
         assert view.get_version(*key, 2, at=2).value == b'{"x":1,"old":2}'
 
 
-def test_what_a_removed_agent_wrote_is_blamed_for_nothing_in_the_next_life(store, writer):
+def test_blame_ignores_writes_of_an_earlier_generation(store, writer):
     store.commit(writer.submit(write("k", b'{"x":1}')))
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("k", b'{"x":1}')))
@@ -317,9 +317,7 @@ def test_what_a_removed_agent_wrote_is_blamed_for_nothing_in_the_next_life(store
         assert [(one.field, one.commit_ts) for one in blamed.fields] == [("x", 3)]
 
 
-def test_who_had_read_that_a_key_was_removed_is_explained_so_whoever_has_the_name_now(
-    store, writer
-):
+def test_read_of_a_removed_key_is_explained_after_the_name_is_reused(store, writer):
     store.commit(writer.submit(write("k"), write("k", agent="p")))
     store.commit(writer.submit(remove()))
     with store.view() as view:
@@ -331,7 +329,7 @@ def test_who_had_read_that_a_key_was_removed_is_explained_so_whoever_has_the_nam
         assert [(read.agent_id, read.commit_ts) for read in first.reads] == [("a", 2)]
 
 
-def test_events_up_to_a_point_are_those_of_the_agent_as_it_was_then(store, writer):
+def test_events_up_to_a_point_belong_to_the_generation_at_that_point(store, writer):
     a_fork_under_a_removed_name(store, writer)
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("k")))
@@ -351,7 +349,7 @@ def test_events_up_to_a_point_are_those_of_the_agent_as_it_was_then(store, write
 
 
 def told_by(events, view, state):
-    """The state of an agent after these events, as a program has it that follows them."""
+    """The state of an agent as a watcher would rebuild it from these events."""
     for event in events:
         for row, value in zip(event.rows, event.values, strict=True):
             if row.key == REMOVED:
@@ -367,7 +365,7 @@ def told_by(events, view, state):
     return state
 
 
-def test_events_versions_and_explanations_agree_with_the_state_whoever_had_the_name():
+def test_events_versions_and_explanations_match_the_state_across_generations():
     for seed in range(12):
         store = Dictionaries(None)
         states = random_history(Random(seed), store, Writer())

@@ -1,4 +1,4 @@
-"""A history that was taken back to a commit is what it was then, row by row."""
+"""Point-in-time recovery reproduces the earlier state row by row."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.oracle.writing import START_US, Writer, create, delete, group, mark, 
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
 SEEDS = (*range(6), 125)
-"""In the last one a removal ends a value that was to expire."""
+"""In the last seed, a removal deletes a value that has a TTL."""
 EXACT = (
     *(Table.EVENTS, Table.RECORDS, Table.LATEST, Table.AGENT_EVENTS, Table.TIMES, Table.AGENTS),
     *(Table.NAMESPACES, Table.FORKS, Table.RUNS, Table.CAUSES, Table.LIVE, Table.LIVES),
@@ -41,7 +41,7 @@ EXACT = (
 
 
 def random_operation(random, commit_ts):
-    """One operation, often one that is refused; every kind that changes tables of its own."""
+    """A random operation, often a rejected one, covering every kind with its own tables."""
     agent, key = random.choice("abc"), random.choice(["k", "l", "m/1"])
     kinds = [
         lambda: write(key, b"%d" % random.randrange(9), agent=agent),
@@ -59,19 +59,19 @@ def random_operation(random, commit_ts):
 
 
 def ended(view, random):
-    """What a leader may propose to end: some leases, and all values that are due."""
+    """The expirations that a leader may propose: some leases, and all values that are due."""
     endings = [
         Expiration(key, lease.renewed_at)
         for key, lease in view.timers.leases()
         if random.random() < 0.3
     ]
     return codec.encode_submission(
-        Submission(0, 0, b"", endings=(*endings, *view.timers.expiries()))
+        Submission(0, 0, b"", expirations=(*endings, *view.timers.expiries()))
     )
 
 
 def rows(database):
-    """The tables that must be as they were; of what ends by itself only what still holds."""
+    """The tables that must be restored exactly, with only the timers that are still valid."""
     found = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
     latest = {key: codec.decode_latest(row)[1] for key, row in found[Table.LATEST].items()}
     removed = {agent: decode_agent(row).removed_at for agent, row in found[Table.AGENTS].items()}
@@ -95,7 +95,7 @@ def rows(database):
     return found
 
 
-def test_it_is_as_it_was(tmp_path):
+def test_rewind_reproduces_the_earlier_rows(tmp_path):
     for seed in SEEDS:
         folder = tmp_path / f"seed-{seed}"
         kept = make_history(folder, Random(seed))
@@ -108,7 +108,7 @@ def test_it_is_as_it_was(tmp_path):
 
 
 def make_history(folder, random):
-    """Applies a random log; returns how head and rows stood at each commit."""
+    """Applies a random log; returns the head and rows at each commit."""
     writer, time_us = Writer(), START_US
     store = StateStore(folder / "state", now_us=lambda: time_us)
     kept = {}
@@ -140,7 +140,7 @@ def check(copy, head, then):
         assert getattr(state.head, name) == getattr(head, name), (copy, name)
 
 
-def test_what_no_single_write_tells_is_as_it_was(tmp_path):
+def test_ttls_and_skipped_writes_are_restored(tmp_path):
     """The last write of a transaction to a key decides when it expires; some write nothing."""
     writer, run = Writer(), Metadata(run_id="r")
     lasting = write("k", ttl_us=SECOND_US), write("k")
@@ -162,7 +162,7 @@ def test_what_no_single_write_tells_is_as_it_was(tmp_path):
         check(source, *kept[commit_ts])
 
 
-def test_a_label_that_was_set_again_keeps_what_it_kept_then(tmp_path):
+def test_moved_label_pins_its_earlier_point_again(tmp_path):
     writer, label = Writer(), mark(system_records.Label("l", 1))
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     kept = {}
@@ -175,7 +175,7 @@ def test_a_label_that_was_set_again_keeps_what_it_kept_then(tmp_path):
     check(source, *kept[2])
 
 
-def test_no_erasure_is_taken_back(tmp_path):
+def test_erasures_are_never_rolled_back(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     erasure = mark(system_records.Erasure("k"))
@@ -189,8 +189,8 @@ def test_no_erasure_is_taken_back(tmp_path):
     rewind(source, 4)
 
 
-def test_the_rules_of_retention_are_those_of_then(tmp_path):
-    """And the node trims by them: it looks at their number first."""
+def test_retention_rules_are_rolled_back(tmp_path):
+    """Including the rule count, which the node checks before it trims."""
     writer, rule = Writer(), system_records.Rule("", "k", versions=1)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
@@ -228,7 +228,7 @@ def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
         assert head.commit_ts == (5 if at == 5 else 2)
 
 
-def test_the_admins_are_those_of_then(tmp_path):
+def test_admins_are_rolled_back(tmp_path):
     writer, token = Writer(), Token("t", "a" * 64)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     users = User("root", ("admin",), (token,)), User("ada", ("admin",)), User("ada", deleted=True)
@@ -310,7 +310,7 @@ def make_trimmed_history(folder, random):
 
 @contextmanager
 def rewound(folder, at):
-    """Opens a copy of the store in `folder` that was rewound."""
+    """Opens a rewound copy of the store."""
     (source,) = (folder / "state").glob("db-*")
     copy = shutil.copytree(source, folder / f"copy-{at}")
     rewind(copy, at)
@@ -338,7 +338,7 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
                 assert visible(restored.store) == before, at
                 restored_points += 1
         except StoreOpenError as error:
-            if not re.search("retention removed|were erased", str(error)):
+            if not re.search("retention rule trimmed|were erased", str(error)):
                 raise
     assert restored_points
 
@@ -403,5 +403,5 @@ def test_exact_time_of_a_commit_includes_it(tmp_path):
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
     with rewound(tmp_path, moment) as restored:
         assert restored.store.head.commit_ts == 2
-    with pytest.raises(StoreOpenError, match="so early"), rewound(tmp_path, moment.replace(1960)):
+    with pytest.raises(StoreOpenError, match="that early"), rewound(tmp_path, moment.replace(1960)):
         pass

@@ -1,4 +1,4 @@
-"""The replicated state survives restarts, copies and installs, whole."""
+"""The replicated state survives restarts, checkpoints and snapshot installs."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def store(tmp_path):
         yield made
 
 
-def test_a_new_store_is_at_the_beginning(store):
+def test_new_store_is_at_position_zero(store):
     assert store.position() == Position(0, 0)
     assert store.configuration() == b""
     assert (store.head.commit_ts, store.head.chain_hash) == (0, bytes(32))
 
 
-def test_each_entry_gets_its_answers_in_order(store):
+def test_each_entry_gets_its_results_in_order(store):
     writer = Writer()
     payloads = [
         store.group([writer.submit(write("k")), writer.submit(write("k"))]),
@@ -74,22 +74,22 @@ def test_each_entry_gets_its_answers_in_order(store):
     assert store.configuration() == b"members"
 
 
-def test_a_position_may_move_alone_and_keeps_the_configuration(store):
+def test_position_advances_without_entries_and_keeps_the_configuration(store):
     store.apply([], Position(4, 2), b"members")
     assert store.apply([], Position(5, 2), None) == []
     assert store.position() == Position(5, 2)
     assert store.configuration() == b"members"
 
 
-def test_entries_must_move_on(store):
+def test_entry_indexes_must_ascend(store):
     store.apply([Entry(3, 1, store.group([]))], Position(3, 1), None)
     with pytest.raises(InvariantViolation, match="entry 3 comes after 3"):
         store.apply([Entry(3, 1, store.group([]))], Position(3, 1), None)
-    with pytest.raises(InvariantViolation, match="position 3 lies before entry 4"):
+    with pytest.raises(InvariantViolation, match="position 3 is before entry 4"):
         store.apply([Entry(4, 1, store.group([]))], Position(3, 1), None)
 
 
-def test_a_group_takes_this_nodes_time_but_never_an_earlier_one(tmp_path):
+def test_group_timestamp_uses_the_local_clock_and_never_decreases(tmp_path):
     now_us = [START_US]
     with closing(opened(tmp_path, lambda: now_us[0])) as store:
         Log(store).commit(write("k"))
@@ -99,7 +99,7 @@ def test_a_group_takes_this_nodes_time_but_never_an_earlier_one(tmp_path):
         assert codec.decode_group(store.group([])).committed_at_us == START_US + 500
 
 
-def test_reopening_goes_on_where_it_was(tmp_path):
+def test_reopening_resumes_at_the_same_position(tmp_path):
     with closing(opened(tmp_path)) as store:
         log = Log(store)
         log.commit(write("k"))
@@ -121,7 +121,7 @@ def test_receipts_survive_a_restart(tmp_path):
         assert Log(store).entry([command]) == first
 
 
-def test_an_entry_that_cannot_be_read_stops_the_node_and_changes_nothing(store):
+def test_unreadable_entry_stops_the_node_and_changes_nothing(store):
     Log(store).commit(write("k"))
     before = store.head, store.position()
     with pytest.raises(codec.CodecError, match="unknown format"):
@@ -142,7 +142,7 @@ while True:
     print(log.store.position().index, flush=True)
 """
 
-    def test_a_batch_is_never_half_there_after_a_kill(self, tmp_path):
+    def test_batch_is_atomic_across_a_kill(self, tmp_path):
         process = subprocess.Popen(
             [sys.executable, "-c", self.SCRIPT, str(tmp_path / "state")],
             stdout=subprocess.PIPE,
@@ -170,7 +170,7 @@ while True:
 
 
 class TestDurable:
-    def test_a_database_that_lost_what_was_durable_is_refused(self, tmp_path):
+    def test_database_that_lost_durable_data_is_rejected(self, tmp_path):
         with closing(opened(tmp_path)) as store:
             log = Log(store)
             log.commit(write("k"))
@@ -179,11 +179,11 @@ class TestDurable:
             store.sync()
         shutil.rmtree(tmp_path / "state" / "db-1")
         os.rename(tmp_path / "earlier", tmp_path / "state" / "db-1")
-        with pytest.raises(StoreOpenError, match="up to entry 1, but 2 was durable before"):
+        with pytest.raises(StoreOpenError, match="at log index 1, but index 2 was durable before"):
             opened(tmp_path)
 
-    def test_what_a_start_reads_from_the_log_it_writes_to_files_of_its_own(self, tmp_path):
-        # The log may be in memory only, if its sync failed: Linux then takes its pages for written.
+    def test_recovery_rewrites_the_wal_into_new_files(self, tmp_path):
+        # After a failed fsync the log may be only in memory: Linux marks its pages as clean.
         crashed, cut = tmp_path / "crashed", tmp_path / "cut"
         with closing(opened(tmp_path)) as store:
             Log(store).commit(write("k", b"1"))
@@ -198,13 +198,13 @@ class TestDurable:
         with closing(opened(cut)) as store:
             assert store.position().index == 1
 
-    def test_a_database_that_is_gone_is_refused_and_not_made_again(self, tmp_path):
+    def test_missing_database_is_rejected_and_not_recreated(self, tmp_path):
         opened(tmp_path).close()
         shutil.rmtree(tmp_path / "state" / "db-1")
         with pytest.raises(StoreOpenError, match="cannot be read"):
             opened(tmp_path)
 
-    def test_a_second_open_is_refused(self, store, tmp_path):
+    def test_second_open_is_rejected(self, store, tmp_path):
         with pytest.raises(StoreOpenError, match="cannot be opened"):
             opened(tmp_path)
 
@@ -219,10 +219,10 @@ class TestFormat:
     @pytest.mark.parametrize(
         ("key", "row", "says"),
         [
-            (META_FORMAT, b"5", "format '5', and this program knows 4 only"),
+            (META_FORMAT, b"5", "format '5', and this release supports only 4"),
             (META_FORMAT, None, "format none"),
             (META_STATE, b"\xff", "damaged: malformed state row"),
-            (META_STATE, None, "does not say what it holds"),
+            (META_STATE, None, "has lost its metadata"),
             (
                 META_STATE,
                 codec.encode_state(codec.State(9, 9, codec.Head(2))),
@@ -230,13 +230,13 @@ class TestFormat:
             ),
         ],
     )
-    def test_what_is_not_ours_is_refused_in_words(self, tmp_path, key, row, says):
+    def test_foreign_database_is_rejected(self, tmp_path, key, row, says):
         self.break_row(tmp_path, key, row)
         with pytest.raises(StoreOpenError, match=says) as caught:
             opened(tmp_path)
         assert str(tmp_path) in str(caught.value)
 
-    def test_an_event_that_does_not_hash_to_the_head_is_refused(self, tmp_path):
+    def test_event_that_does_not_match_the_head_is_rejected(self, tmp_path):
         with closing(opened(tmp_path)) as store:
             Log(store).commit(write("k"))
             row = store._database.get(Table.EVENTS, u64(1))
@@ -250,7 +250,7 @@ def wal_of(directory):
 
 
 class TestCheckpoint:
-    def test_a_copy_installs_elsewhere_and_is_the_same(self, store, tmp_path):
+    def test_checkpoint_installs_elsewhere_with_the_same_state(self, store, tmp_path):
         log = Log(store)
         command = log.writer.submit(write("k", b"7"))
         first = log.entry([command], configuration=b"members")
@@ -266,15 +266,17 @@ class TestCheckpoint:
                 assert list(view.keys("default", "a")) == ["k"]
             assert Log(other).entry([command]) == first
 
-    def test_a_prepared_store_has_nothing_left_to_write_out(self, store, tmp_path):
+    def test_prepared_store_has_nothing_left_to_flush(self, store, tmp_path):
         log = Log(store)
         log.commit(*[write(f"k{n:03d}") for n in range(500)])
         eventually(store.prepare_checkpoint, what="the tables on disk")
         waiting = "rocksdb.num-entries-active-mem-table"
         assert {table.property_value(waiting) for table in store._database._tables} == {"0"}
 
-    def test_a_power_cut_between_two_tables_leaves_one_state(self, store, tmp_path, monkeypatch):
-        """Tables are written out one by one then; their log must hold all of it before."""
+    def test_power_failure_between_two_table_flushes_leaves_a_consistent_state(
+        self, store, tmp_path, monkeypatch
+    ):
+        """Tables are flushed one by one, so the WAL must be complete and synced first."""
         log = Log(store)
         log.commit(*[write(f"k{n:03d}") for n in range(500)])
         prepared, synced = store.position(), {}
@@ -297,7 +299,7 @@ class TestCheckpoint:
                 check_chain(view)
                 assert len(list(view.keys("default", "a"))) == 500
 
-    def test_an_installed_copy_is_there_after_a_restart(self, store, tmp_path):
+    def test_installed_checkpoint_survives_a_restart(self, store, tmp_path):
         Log(store).commit(write("k"))
         store.checkpoint(tmp_path / "copy")
         other = StateStore(tmp_path / "other", now_us=lambda: 1)
@@ -307,13 +309,13 @@ class TestCheckpoint:
         with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as other:
             assert other.head == store.head
 
-    def test_a_copy_that_is_there_already_is_an_error(self, store, tmp_path):
+    def test_existing_checkpoint_directory_is_an_error(self, store, tmp_path):
         (tmp_path / "copy").mkdir()
         with pytest.raises(StoreFailedError, match="cannot copy"):
             store.checkpoint(tmp_path / "copy")
 
     @pytest.mark.parametrize("damage", ["empty", "no manifest", "short table"])
-    def test_an_unsound_copy_is_refused_and_the_state_stays(self, store, tmp_path, damage):
+    def test_corrupt_checkpoint_is_rejected_and_the_state_is_kept(self, store, tmp_path, damage):
         log = Log(store)
         log.commit(write("k"))
         copy = tmp_path / "copy"
@@ -334,17 +336,19 @@ class TestCheckpoint:
         assert log.commit(write("k")).versions == (3,)
         assert [path.name for path in (tmp_path / "state").glob("db-*")] == ["db-1"]
 
-    def test_a_copy_from_before_is_refused(self, store, tmp_path):
+    def test_older_checkpoint_is_rejected(self, store, tmp_path):
         log = Log(store)
         log.commit(write("k"))
         store.checkpoint(tmp_path / "copy")
         log.commit(write("k"))
-        with pytest.raises(SnapshotRejectedError, match="up to entry 1, but 2 was durable before"):
+        with pytest.raises(
+            SnapshotRejectedError, match="at log index 1, but index 2 was durable before"
+        ):
             store.install(tmp_path / "copy")
         assert store.position().index == 2
 
-    def test_versions_go_on_from_the_installed_copy(self, store, tmp_path):
-        """What was known of a key before is not what the copy says of it."""
+    def test_versions_continue_from_the_installed_checkpoint(self, store, tmp_path):
+        """The cached version of a key differs from the one in the checkpoint."""
         Log(store).commit(write("k"))
         with closing(opened(tmp_path / "other")) as other:
             log = Log(other, Writer(client=2))
@@ -383,7 +387,7 @@ class TestCheckpoint:
 
 
 class TestCrashDuringInstall:
-    """Wherever it is cut off, the next start finds the old state or the new one."""
+    """After a crash at any step, the next start finds the old state or the new one."""
 
     class Crash(BaseException):
         pass
@@ -402,7 +406,7 @@ class TestCrashDuringInstall:
         pytest.fail("an install takes more steps than were tried")
 
     def _finishes(self, tmp_path, monkeypatch, step):
-        """Whether an install ends before this step, at which it would crash."""
+        """Whether an install completes before the step at which it would crash."""
         old = StateStore(tmp_path / "other", now_us=lambda: 1)
         left = [step]
 

@@ -1,7 +1,7 @@
-"""A flipped byte in any file of the database is refused, or harmless; never other data.
+"""A flipped byte in any database file is rejected or harmless; it never yields wrong data.
 
-Harmless is: every row reads as it was written; or, for the write-ahead log, an earlier state
-that is whole, which the journal of consensus brings up to date.
+Harmless means that every row reads as written or, for the write-ahead log, that the store is in an
+earlier consistent state, which the Raft journal brings up to date.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def rows_of(store):
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    """A store with tables, a log behind them, and all its rows at each index."""
+    """A store with SST files and a WAL, and all its rows at each index."""
     path = tmp_path_factory.mktemp("whole")
     writer, known = Writer(), {}
     with closing(StateStore(path / "state", now_us=lambda: START_US)) as store:
@@ -44,7 +44,7 @@ def whole(tmp_path_factory):
             if index == COMMITS // 2:
                 for table in store._database._tables:
                     table.flush()
-        # A sync would forbid to find an earlier state; here it is what is asked for.
+        # After a sync an earlier state would be rejected, but this test needs one.
         shutil.copytree(path / "state", path / "copy")
     return path / "copy", known
 
@@ -54,7 +54,7 @@ def files(path, pattern):
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.log", "MANIFEST-*", "CURRENT", "OPTIONS-*"])
-def test_a_flipped_byte_is_refused_or_harmless(whole, tmp_path, pattern):
+def test_flipped_byte_is_rejected_or_harmless(whole, tmp_path, pattern):
     for seed in range(40):
         random = Random(f"{pattern} {seed}")
         file = random.choice([file for file in files(whole[0], pattern) if file.stat().st_size])
@@ -63,8 +63,8 @@ def test_a_flipped_byte_is_refused_or_harmless(whole, tmp_path, pattern):
             flip_and_open(whole, tmp_path, file.name, place, 1 << random.randrange(8))
 
 
-def test_a_flip_where_the_last_record_of_the_manifest_begins_is_too(whole, tmp_path):
-    """There damage looks most like the torn end of a crash."""
+def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(whole, tmp_path):
+    """There, corruption looks most like a torn write."""
     (file,) = files(whole[0], "MANIFEST-*")
     content = file.read_bytes()
     place = max(at for at in range(len(content)) if manifest._is_record(content, at))
@@ -95,7 +95,7 @@ def flip_and_open(whole, tmp_path, name, place, bits):
         pass
 
 
-def test_a_log_cut_short_is_an_earlier_state(whole, tmp_path):
+def test_truncated_wal_gives_an_earlier_state(whole, tmp_path):
     source, known = whole
     for kept in (0.2, 0.5, 0.9):
         path = tmp_path / str(kept)

@@ -1,4 +1,4 @@
-"""What was written last is known without a read, and memory is bounded."""
+"""The engine's caches avoid reads and use bounded memory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class NoRows:
         return None
 
 
-def test_a_version_is_known_once_it_was_written():
+def test_written_version_is_cached():
     versions = LastVersions(NoRows())
     assert versions.get(b"k") is None
     versions.update({b"k": OLD, b"other": OLD})
@@ -50,7 +50,7 @@ def test_versions_that_are_read_stay_cached(monkeypatch):
     assert versions.get(b"left alone") is None
 
 
-def test_a_newer_version_hides_the_older_generation(monkeypatch):
+def test_newer_version_replaces_the_cached_one(monkeypatch):
     monkeypatch.setattr(table_rows, "VERSIONS_MAX", 2)
     versions = LastVersions(NoRows())
     versions.update({b"k": OLD, b"other": OLD})
@@ -75,14 +75,14 @@ def test_a_queue_is_read_in_order_while_it_grows_and_shrinks():
     assert queue.first(u64(298)) == (u64(300), b"more")
 
 
-# -- Events by their commit_ts, near each other or far
+# -- Reading events by commit_ts
 
 
 COMMITS = 200
 
 
 class CountedRows(MemoryRows):
-    """Tables that count how often they are asked."""
+    """Tables that count their reads."""
 
     def __init__(self, commits):
         super().__init__()
@@ -100,7 +100,7 @@ def row(commit_ts):
 
 @pytest.mark.parametrize("newest_first", [False, True])
 @given(wanted=st.sets(st.integers(1, COMMITS)), gone=st.sets(st.integers(1, COMMITS), max_size=9))
-def test_what_is_there_is_found_and_what_is_not_is_lost(newest_first, wanted, gone):
+def test_present_events_are_found_and_missing_ones_raise(newest_first, wanted, gone):
     rows = CountedRows(set(range(1, COMMITS + 1)) - gone)
     numbers = sorted(wanted, reverse=newest_first)
     found = rows_of(rows, numbers, newest_first=newest_first)
@@ -113,7 +113,7 @@ def test_what_is_there_is_found_and_what_is_not_is_lost(newest_first, wanted, go
     assert next(found, None) is None
 
 
-def test_neighbours_are_reached_without_looking_up():
+def test_nearby_events_are_reached_without_a_lookup():
     rows = CountedRows(range(1, COMMITS + 1))
     assert all(rows_of(rows, range(1, COMMITS + 1, 3), newest_first=False))
     assert rows.looked_up == 1

@@ -1,4 +1,4 @@
-"""Rules of retention remove what nothing needs, and nothing else."""
+"""Retention rules trim what is no longer needed, and nothing else."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HOUR_US = 60 * 60 * 1_000_000
 
 
 class History:
-    """One commit a minute, until an hour later nobody may retry any more."""
+    """One commit per minute; receipts expire an hour later."""
 
     def __init__(self, store):
         self.store = store
@@ -42,7 +42,7 @@ class History:
         return answer
 
     def trim(self, after_us=2 * HOUR_US):
-        """Lets the time pass, and trims until one search through all events has ended."""
+        """Advances time, and trims until one sweep has completed."""
         self.now_us += after_us
         self.commit(write("now", agent="other"))
         for _ in range(2):
@@ -64,7 +64,7 @@ def history(request, tmp_path):
     store.close()
 
 
-def test_heartbeats_leave_one_event_and_one_row_beside_it(history):
+def test_heartbeats_leave_one_event_and_one_compacted_range(history):
     history.commit(mark(Rule("a", "", versions=1)))
     history.commit(write("old", agent="keeps"))
     for beat in range(600):
@@ -79,7 +79,7 @@ def test_heartbeats_leave_one_event_and_one_row_beside_it(history):
         assert history.rows(table) <= 12, table
 
 
-def test_who_reads_what_is_gone_is_told_from_where_on_nothing_is(history):
+def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
     history.commit(mark(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
@@ -108,7 +108,7 @@ def test_who_reads_what_is_gone_is_told_from_where_on_nothing_is(history):
         assert rest.record.version == 5
 
 
-def test_a_reader_of_the_whole_record_tells_trimmed_events_from_lost_ones(history):
+def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
     history.commit(mark(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
@@ -132,7 +132,7 @@ def test_a_reader_of_the_whole_record_tells_trimmed_events_from_lost_ones(histor
     assert "do not follow" in check_events(events, whole=True).fault
 
 
-def test_an_event_that_another_key_needs_stays_without_the_trimmed_value(history):
+def test_event_needed_by_another_key_is_kept_without_the_trimmed_value(history):
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=1)))
     both = history.commit(write("k", b'"secret"'), write("l", b'"stays"'))
@@ -147,7 +147,7 @@ def test_an_event_that_another_key_needs_stays_without_the_trimmed_value(history
 
 
 @pytest.mark.parametrize("need", ["label", "fork", "fork of a fork", "cursor"])
-def test_what_somebody_needs_stays_until_it_is_no_longer_needed(history, need):
+def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
     history.commit(mark(Rule("", "", versions=1)))
     for number in range(6):
         history.commit(write("k", str(number).encode()))
@@ -217,7 +217,7 @@ def test_a_recently_removed_fork_can_be_forked(history):
     assert history.refused(mark(Fork("a", point), agent="h")).reason == Reason.TRIMMED
 
 
-def test_a_merge_base_stays_while_a_retained_state_names_it(history):
+def test_merge_base_is_kept_while_a_retained_state_references_it(history):
     history.commit(mark(Rule("", "", versions=1)))
     history.commit(write("k", agent="target"))
     base = history.commit(write("k", b"1"))
@@ -259,7 +259,7 @@ def test_a_duration_keeps_every_point_within_it(history):
             view.get("default", "a", "k", at=last - 185)
 
 
-def test_the_longest_beginning_decides_and_no_rule_keeps_all(history):
+def test_longest_prefix_wins_and_no_rule_keeps_everything(history):
     history.commit(mark(Rule("", "", versions=1)))
     history.commit(mark(Rule("a", "keep/")))
     for number in range(3):
@@ -277,7 +277,7 @@ def test_the_longest_beginning_decides_and_no_rule_keeps_all(history):
         view.get("default", "a", "keep/k", at=3)
 
 
-def test_no_label_or_fork_names_a_point_that_is_gone(history):
+def test_label_or_fork_at_a_trimmed_point_is_rejected(history):
     history.commit(mark(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
@@ -292,7 +292,7 @@ def test_no_label_or_fork_names_a_point_that_is_gone(history):
         assert view.get("default", "f", "k").value == b"2"
 
 
-def test_a_time_within_trimmed_events_leads_to_what_is_left(history):
+def test_time_within_trimmed_events_resolves_to_retained_history(history):
     history.commit(write("notes"))
     history.commit(mark(Rule("", "hb", versions=1)))
     for _ in range(100):
@@ -307,7 +307,7 @@ def test_a_time_within_trimmed_events_leads_to_what_is_left(history):
         assert view.resolve_time(START_US + 60_000_000) == 1
 
 
-def test_a_moment_that_begins_with_what_stays_is_found_by_its_time(history):
+def test_timestamp_shared_with_a_retained_event_is_resolved(history):
     at_us, writer = history.now_us, history.writer
     for _ in range(2):
         both = writer.submit(write("notes")), writer.submit(write("hb", agent="beat"))
@@ -326,7 +326,7 @@ def test_a_moment_that_begins_with_what_stays_is_found_by_its_time(history):
         assert view.resolve_time(again_us, first=True) == 6
 
 
-def test_explanations_say_which_commits_are_gone(history):
+def test_explanations_report_trimmed_commits(history):
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=1)))
     cause = history.commit(write("plan"))
@@ -338,7 +338,7 @@ def test_explanations_say_which_commits_are_gone(history):
         assert [(one.commit_ts, one.trimmed_from) for one in found] == [(5, 0), (cause, cause)]
 
 
-def test_a_deleted_key_stays_deleted_and_goes_on_counting(history):
+def test_deleted_key_stays_deleted_and_its_versions_continue(history):
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=1)))
     history.commit(write("k"))
@@ -352,7 +352,7 @@ def test_a_deleted_key_stays_deleted_and_goes_on_counting(history):
         assert view.get("default", "a", "k").version == 3
 
 
-def test_an_agent_that_was_removed_goes_after_an_hour(history):
+def test_removed_agent_is_trimmed_after_an_hour(history):
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=3)))
     for _ in range(3):
@@ -367,7 +367,7 @@ def test_an_agent_that_was_removed_goes_after_an_hour(history):
         assert view.get("default", "a", "k").version > 3
 
 
-def test_commits_that_found_their_keys_there_go_by_the_rule_for_these_keys(history):
+def test_skipped_creates_follow_the_rule_of_their_keys(history):
     history.commit(write("keep/k"), write("k"))
     history.commit(mark(Rule("", "k", versions=1)))
     history.commit(mark(Rule("", "keep/")))
@@ -379,7 +379,7 @@ def test_commits_that_found_their_keys_there_go_by_the_rule_for_these_keys(histo
         assert [event.commit_ts for event in view.events() if event] == [1, 2, 3, 4, 6]
 
 
-def test_there_are_only_so_many_rules(history, monkeypatch):
+def test_number_of_rules_is_limited(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.core.limits.RETENTION_RULES_MAX", 2)
     history.commit(mark(Rule("a")))
     history.commit(mark(Rule("b")))
@@ -389,7 +389,7 @@ def test_there_are_only_so_many_rules(history, monkeypatch):
 
 
 @pytest.mark.parametrize("scope", [(), (0, "default", "a")], ids=["everything", "an agent"])
-def test_a_check_is_right_whatever_is_trimmed_meanwhile(history, scope, monkeypatch):
+def test_verification_passes_during_concurrent_trimming(history, scope, monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(write("first"))
     history.commit(mark(Rule("", "", versions=1)))
@@ -407,7 +407,7 @@ def test_a_check_is_right_whatever_is_trimmed_meanwhile(history, scope, monkeypa
             assert not last.fault
 
 
-def test_a_check_is_right_though_a_rule_is_made_meanwhile(history, monkeypatch):
+def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(mark(Rule("a", "k", versions=1)))
     for pause in range(0, 24, 4):
@@ -424,11 +424,11 @@ def test_a_check_is_right_though_a_rule_is_made_meanwhile(history, monkeypatch):
             assert not last.fault
 
 
-def test_a_value_that_no_rule_trimmed_is_a_fault(history):
+def test_trimmed_value_without_a_rule_fails_verification(history):
     history.commit(write("k"))
     ((key, row),) = history.store.tables()[Table.RECORDS].items()
     cut = trimmed_record(row, with_digest=True)
     history.store.rows.write([(Table.RECORDS, key, cut)], [])
     with history.view() as view:
         last = [row for row in view.verify() if row][-1]
-        assert "no rule ever said so" in last.fault
+        assert "no retention rule" in last.fault

@@ -1,4 +1,4 @@
-"""A view stays what it was: on RocksDB and on dictionaries, while commits go on."""
+"""A view is unaffected by later commits, on RocksDB and in memory."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_any_version_is_found(store, writer):
             assert view.get_version("default", "a", "k", version) is None
 
 
-def test_names_that_hold_separators_are_kept_apart(store, writer):
+def test_names_with_separators_do_not_collide(store, writer):
     names = [
         ("a:b", "c"),
         ("a", "b:c"),
@@ -104,7 +104,7 @@ def test_names_that_hold_separators_are_kept_apart(store, writer):
         assert keys_of(view) == ["b", "b\x00c", "b:c"]
 
 
-def test_keys_come_in_bytewise_order_and_prefixes_cut_at_characters(store, writer):
+def test_keys_are_in_bytewise_order_and_prefixes_match_whole_characters(store, writer):
     names = ["é", "z", "a", "\U0001f600", "\uffff", "aa", "A"]
     store.commit(writer.submit(*[write(name) for name in names]))
     with store.view() as view:
@@ -142,7 +142,7 @@ def test_a_range_of_events_includes_both_ends(store, writer):
             assert len(list(view.events(*scope, -5, 99))) == 5
 
 
-def test_a_moment_is_the_last_commit_of_its_time(store, writer):
+def test_time_resolves_to_its_last_commit(store, writer):
     store.commit(writer.submit(), writer.submit())
     store.commit(writer.submit())
     store.commit(writer.submit(), at_us=START_US + 10)
@@ -174,7 +174,7 @@ def test_closing_twice_is_harmless(store):
     view.close()
 
 
-def test_deleted_keys_are_leapt_over_and_none_is_missed(store, writer):
+def test_deleted_keys_are_skipped_and_no_live_key_is_missed(store, writer):
     names = [f"k{number:03}" for number in range(40)]
     store.commit(writer.submit(*map(write, names)))
     with store.view() as before:
@@ -191,7 +191,7 @@ def test_deleted_keys_are_leapt_over_and_none_is_missed(store, writer):
         assert list(view.agents("default", "a", reverse=True)) == [AgentRow("a", 1)]
 
 
-def test_keys_deleted_long_ago_and_since_are_told_apart(store, writer):
+def test_keys_deleted_before_and_after_the_view_are_distinguished(store, writer):
     names = [f"k{number:03}" for number in range(300)]
     store.commit(writer.submit(*map(write, names)))
     with store.view() as before:
@@ -200,18 +200,18 @@ def test_keys_deleted_long_ago_and_since_are_told_apart(store, writer):
         assert keys_of(before) == names
 
 
-def test_who_may_do_what_is_read_as_it_changes(writer, tmp_path):
+def test_access_rules_are_read_incrementally(writer, tmp_path):
     root, ada = User("root", ("admin",)), User("ada", ("reader",))
     with closing(OnRocksDB(tmp_path)) as store:
         access = store.store.access
         assert access() == Access()
         store.commit(writer.submit(mark(root)), writer.submit(mark(ada)))
         first = access()
-        assert list(first.marks.values()) == [ada, root]
+        assert list(first.records.values()) == [ada, root]
         store.commit(writer.submit(write("k")))
         assert access() is first
         store.commit(
             writer.submit(mark(Revocation("1f"))), writer.submit(mark(User("ada", deleted=True)))
         )
         assert access() == Access(5, {"user/root": root, "ban/1f": Revocation("1f")})
-        assert access().marks["user/root"] is first.marks["user/root"]
+        assert access().records["user/root"] is first.records["user/root"]

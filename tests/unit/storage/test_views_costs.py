@@ -1,4 +1,4 @@
-"""What a question costs, in rows looked at: never more because the history is longer."""
+"""The number of rows that a query reads does not grow with the length of the history."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.oracle.writing import Writer, delete, group, mark, transaction, write
 
 
 class CountedRows:
-    """Rows that count each one they hand out, by table."""
+    """Rows that count their reads, by table."""
 
     def __init__(self, rows):
         self._rows = rows
@@ -51,7 +51,7 @@ class CountedRows:
             yield batch
 
     def spent(self, ask):
-        """The rows that an answer cost."""
+        """Returns the number of rows that a query reads."""
         before = sum(self.count.values())
         answer = ask()
         if hasattr(answer, "__next__"):
@@ -65,7 +65,7 @@ def counted(store):
 
 
 def store_of(keys, versions):
-    """An agent with so many keys, each written so many times."""
+    """An agent with the given number of keys and versions per key."""
     store, writer = MemoryStore(), Writer()
     for number in range(versions):
         names = [f"k{key:05}" for key in range(keys)]
@@ -86,7 +86,7 @@ def cost_of_a_fork(store, writer):
     return sum(rows.count.values()), len(effects.puts), len(effects.deletes)
 
 
-def test_a_fork_costs_the_same_whatever_the_parent_holds():
+def test_fork_cost_is_independent_of_the_parents_size():
     costs = {cost_of_a_fork(*store_of(keys, 2)) for keys in (1, 100, 3000)}
     assert len(costs) == 1
     (reads, puts, deletes) = costs.pop()
@@ -96,30 +96,30 @@ def test_a_fork_costs_the_same_whatever_the_parent_holds():
 
 
 @pytest.mark.parametrize("at", [1, 30, 59])
-def test_the_past_of_a_key_is_one_seek_away_however_long_its_history(at):
+def test_historical_read_takes_one_seek(at):
     for versions in (60, 120):
         store, _ = store_of(1, versions)
         rows, view = counted(store)
         assert rows.spent(lambda: view.get("default", "a", "k00000", at)) == 1  # noqa: B023  # called at once
 
 
-def test_the_present_of_a_key_is_two_reads_away():
+def test_current_read_takes_two_reads():
     store, _ = store_of(1, 100)
     rows, view = counted(store)
     assert rows.spent(lambda: view.get("default", "a", "k00000")) == 2
 
 
-def test_a_fork_is_read_with_a_seek_more_for_each_ancestor():
+def test_fork_read_takes_one_more_seek_per_ancestor():
     store, writer = store_of(1, 50)
     store.apply(group(writer.submit(mark(Fork("a", 40), agent="f"))))
     store.apply(group(writer.submit(mark(Fork("f", 51), agent="g"))))
     rows, view = counted(store)
-    # The lineage, the erasures of both forks, then the levels.
+    # The lineage, the erasures of both forks, then the segments.
     assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
     assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3
 
 
-def test_a_list_of_keys_costs_the_keys_not_their_versions():
+def test_key_listing_cost_is_independent_of_versions():
     costs = set()
     for versions in (2, 20):
         store, _ = store_of(50, versions)
@@ -129,7 +129,7 @@ def test_a_list_of_keys_costs_the_keys_not_their_versions():
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_the_first_of_many_keys_costs_no_more_than_of_few(reverse):
+def test_first_keys_cost_the_same_however_many_follow(reverse):
     costs = set()
     for keys in (10, 300):
         store, _ = store_of(keys, 1)
@@ -148,7 +148,7 @@ def test_an_emptied_prefix_costs_nothing():
     assert len(costs) == 1
 
 
-def test_a_difference_costs_the_keys_and_what_changed_not_the_history():
+def test_diff_cost_depends_on_keys_and_changes_not_history():
     costs = set()
     for versions in (3, 30):
         store, writer = store_of(200, versions)
@@ -160,7 +160,7 @@ def test_a_difference_costs_the_keys_and_what_changed_not_the_history():
     assert cost <= 2 * 200 + 8
 
 
-def test_what_fork_and_parent_share_is_compared_without_its_values():
+def test_diff_does_not_read_values_shared_by_fork_and_parent():
     store, writer = store_of(200, 5)
     store.apply(group(writer.submit(mark(Fork("a", store.head.commit_ts), agent="f"))))
     store.apply(group(writer.submit(write("k00007", b'"new"', agent="f"))))
@@ -188,7 +188,7 @@ def test_blame_decodes_a_commit_once_for_all_the_keys_it_wrote():
     assert rows.count[Table.EVENTS] == 1
 
 
-def test_blame_keeps_no_values_of_the_versions_it_has_looked_at():
+def test_blame_does_not_retain_the_values_of_old_versions():
     store, writer = MemoryStore(), Writer()
     fields: dict[str, object] = {"pad": "x" * 100_000}
     for number in range(100):
@@ -205,7 +205,7 @@ def test_blame_keeps_no_values_of_the_versions_it_has_looked_at():
     assert peak_bytes < 3_000_000
 
 
-def test_who_set_a_cursor_is_told_without_the_other_operations_of_the_commit():
+def test_cursor_owner_is_read_without_decoding_operations():
     store, others = MemoryStore(), [write(f"k{number}") for number in range(1000)]
     made = codec.encode_transaction(transaction(mark(Cursor("c", 0)), *others, sequence=1))
     store.apply(group(codec.encode_submission(Submission(0, 0, made, "ada"))))

@@ -1,4 +1,4 @@
-"""Walks over events and keys: filters, proofs, and that none keeps others from their turn."""
+"""Scans of events and keys: filters, proofs, and yielding to other calls."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class TestFilters:
             assert told(view, "default", run_id="r2") == [4]
             assert told(view, "default", run_id="none") == []
 
-    def test_what_a_commit_led_to_is_found(self, store, writer):
+    def test_effects_of_a_commit_are_found(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(write("k")))
         store.commit(writer.submit(write("k"), metadata=Metadata(caused_by=(1, 2))))
         store.commit(writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(2,))))
@@ -65,16 +65,16 @@ class TestFilters:
             store.commit(writer.submit(write("k"), metadata=later))
             assert told(view, "default", run_id="r") == told(view, caused_by=1) == []
 
-    def test_two_questions_at_once_are_refused(self, store):
+    def test_run_and_cause_cannot_be_combined(self, store):
         with store.view() as view:
-            with pytest.raises(ValueError, match="two questions"):
+            with pytest.raises(ValueError, match="cannot be combined"):
                 view.events("default", run_id="r", caused_by=1)
             with pytest.raises(ValueError, match="need their namespace"):
                 view.events(run_id="r")
 
 
 class TestProofs:
-    def test_the_hash_is_made_of_what_the_proof_brings(self, store, writer):
+    def test_hash_can_be_recomputed_from_the_proof(self, store, writer):
         for _ in range(3):
             store.commit(writer.submit(write("k"), write("other", agent="b")))
         with store.view() as view:
@@ -82,7 +82,7 @@ class TestProofs:
             for event in view.events("default", "a", with_proof=True):
                 assert event.previous_hash == previous
                 assert event_hash(event.previous_hash, event.canonical) == event.hash
-                # What lies outside the scope is in it, as its hash.
+                # Operations outside the scope are included as digests.
                 assert b"other" in event.canonical
                 salted = event.salts[0] + event.operations[0].value
                 assert sha256(salted).digest() in event.canonical
@@ -115,7 +115,7 @@ def test_a_single_event_comes_without_its_values(store, writer):
 
 
 class TestYields:
-    """A walk that finds nothing to tell gives others their turn."""
+    """A scan without results still yields to other calls."""
 
     ROWS = 3 * YIELD_AFTER_ROWS
 
@@ -129,7 +129,7 @@ class TestYields:
         return store.view()
 
     def yields(self, rows):
-        """How often a walk yielded None, and how many rows."""
+        """Returns how often a scan yielded None, and how many rows."""
         found = list(rows)
         return found.count(None), len(found) - found.count(None)
 
@@ -137,24 +137,24 @@ class TestYields:
         assert self.yields(barren.keys("default", "f", "k")) == (2, 1)
         assert self.yields(barren.keys("default", "a", "k", at=0)) == (3, 0)
 
-    def test_over_keys_that_were_not_there_yet(self, barren):
+    def test_over_keys_that_did_not_exist_yet(self, barren):
         assert self.yields(barren.keys("default", "a", at=0)) == (3, 0)
         assert self.yields(barren.keys("default", "f")) == (2, 2)
 
     def test_over_events_out_of_scope(self, barren):
-        # Every prefix includes the mark of the fork.
+        # Every prefix includes the fork record.
         assert self.yields(barren.events("default", None, prefix="none")) == (6, 1)
         assert self.yields(barren.events("default", "a", prefix="none")) == (6, 0)
         assert self.yields(barren.events("other")) == (6, 0)
         assert self.yields(barren.events("default", "a", prefix="z")) == (3, self.ROWS)
 
-    def test_over_what_does_not_differ(self, barren):
+    def test_over_keys_that_do_not_differ(self, barren):
         last = barren.commit_ts
         assert self.yields(barren.diff("default", "a", last, "a", 0)) == (3, 1)
         half = self.ROWS
         assert self.yields(barren.diff("default", "a", half, "a", half)) == (3, 0)
 
-    def test_over_versions_that_settle_nothing(self, writer):
+    def test_over_versions_that_resolve_no_field(self, writer):
         store = MemoryStore()
         values = [b'{"x":1,"n":%d}' % number for number in range(self.ROWS)]
         store.apply(group(*[writer.submit(write("k", value)) for value in values]))
@@ -162,7 +162,7 @@ class TestYields:
         assert [row is None for row in rows] == [True, True, False]
         assert [(one.field, one.version) for one in rows[-1].fields] == [("x", 1), ("n", self.ROWS)]
 
-    def test_over_reads_without_end(self, writer):
+    def test_over_many_reads(self, writer):
         store = MemoryStore()
         asked = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
         store.apply(group(writer.submit(write("k"), preconditions=asked)))
@@ -170,7 +170,7 @@ class TestYields:
         assert [row is None for row in rows] == [True, True, True, False]
         assert len(rows[-1].reads) == self.ROWS
 
-    def test_over_large_values_whatever_their_number(self, writer):
+    def test_over_a_few_large_values(self, writer):
         store = MemoryStore()
         large = b"x" * (YIELD_AFTER_BYTES // 4)
         for number in range(8):
@@ -184,7 +184,7 @@ class TestYields:
         last = store.head.commit_ts
         assert self.yields(store.view().diff("default", "a", last, "b", last)) == (2, 0)
 
-    def test_over_a_long_check(self, barren):
+    def test_over_a_long_verification(self, barren):
         yields, rows = self.yields(barren.verify())
         # Its events, then its records.
         assert (yields, rows) == (6 + 9, 1)

@@ -1,1 +1,1 @@
-"""Applies log entries: decides what each transaction changes."""
+"""The deterministic state machine: computes what each log entry changes."""

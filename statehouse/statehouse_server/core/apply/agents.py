@@ -1,16 +1,16 @@
-"""Tracks agents during an apply: first writes, forks, and the versions that forks inherit.
+"""Tracks agents during a batch: first writes, forks, and the versions that forks inherit.
 
-A fork stores only its own writes. Its other keys read as the parent's at the point of the fork, and
-their versions continue from there. So do the numbers of its events.
+A fork stores only its own writes. Its other keys read as the parent's at the fork point, and both
+key versions and event numbers continue from there.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from statehouse_server.core import generations, limits
-from statehouse_server.core.apply.erasure import completed_erasures
-from statehouse_server.core.erasures import NO_MASK
+from statehouse_server.core.apply.records import Records, Version
+from statehouse_server.core.erasures import NO_MASK, Mask, completed_erasures
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL
 from statehouse_server.core.generations import AgentGeneration
@@ -24,11 +24,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.system_records import LEASE
-
-if TYPE_CHECKING:
-    from statehouse_server.core.apply.records import Records, Version
-    from statehouse_server.core.erasures import Mask
-    from statehouse_server.core.view import Put, StoredRows
+from statehouse_server.core.view import Put, StoredRows
 
 
 class Ancestor(NamedTuple):
@@ -37,9 +33,9 @@ class Ancestor(NamedTuple):
     agent: bytes
     """Its key."""
     through: int
-    """The last commit_ts that the fork sees of it."""
+    """The last commit_ts of the ancestor that the fork sees."""
     since: int
-    """The commit_ts of the removal before; earlier versions are of another life."""
+    """The commit_ts of the preceding removal; earlier versions belong to another generation."""
 
 
 Ancestry = tuple[Ancestor, ...]
@@ -49,124 +45,128 @@ _LEASE = escaped(LEASE)
 
 
 class Agents:
-    """The agents as of the last transaction of an apply."""
+    """The agents as of the last applied transaction."""
 
     def __init__(self, rows: StoredRows, puts: list[Put], records: Records) -> None:
-        """puts: the new rows of this apply; the engine appends to it."""
+        """`puts` holds the new rows of this batch; the engine keeps appending to it."""
         self._rows = rows
         self._puts = puts
         self._records = records
-        self._facts: dict[bytes, AgentGeneration | None] = {}
+        self._generations: dict[bytes, AgentGeneration | None] = {}
         self._ended: dict[bytes, list[tuple[int, AgentGeneration]]] = {}
-        """The lives that this apply has ended, each with the commit_ts of the removal."""
+        """The generations that ended in this batch, each with the commit_ts of its removal."""
         self._ancestries: dict[bytes, Ancestry] = {}
         self._inherited: dict[bytes, tuple[Version, int] | None] = {}
         """Each with the index of the ancestor that stores it."""
         self._masks: dict[bytes, list[Mask]] = {}
-        self._made: dict[bytes, list[tuple[int, int]]] = {}
+        self._new_events: dict[bytes, list[tuple[int, int]]] = {}
         """The new events of each agent: commit_ts and number."""
-        self._looked_through = 0
+        self._puts_scanned = 0
 
-    def facts(self, agent: bytes) -> AgentGeneration | None:
-        """Returns the present life of an agent, by its key; None: it has none."""
-        life = self.life(agent)
-        return life if life is not None and life.first_commit_ts else None
+    def current(self, agent: bytes) -> AgentGeneration | None:
+        """Returns the agent's current generation, or None if the agent does not exist."""
+        generation = self.last_generation(agent)
+        return generation if generation is not None and generation.first_commit_ts else None
 
-    def life(self, agent: bytes) -> AgentGeneration | None:
-        """Returns the last life of an agent, also one that only knows of its removal."""
+    def last_generation(self, agent: bytes) -> AgentGeneration | None:
+        """Returns the agent's latest generation, which is empty if the agent was removed."""
         try:
-            return self._facts[agent]
+            return self._generations[agent]
         except KeyError:
             row = self._rows.get(Table.AGENTS, agent)
-            facts = None if row is None else generations.decode_agent(row)
-            self._facts[agent] = facts
-            return facts
+            generation = None if row is None else generations.decode_agent(row)
+            self._generations[agent] = generation
+            return generation
 
     def version_floor(self, agent: bytes) -> int:
         """Returns the version that every write to the agent exceeds; 0 if it was never removed."""
-        life = self.life(agent)
-        return 0 if life is None else life.version
+        generation = self.last_generation(agent)
+        return 0 if generation is None else generation.version
 
     def forked_at(self, agent: bytes) -> int:
-        """Returns the commit_ts at which the agent began as a fork; 0 if it is none."""
-        life = self.life(agent)
-        return 0 if life is None or life.parent_id is None else life.first_commit_ts
+        """Returns the commit_ts at which the agent was forked; 0 if it is not a fork."""
+        generation = self.last_generation(agent)
+        return (
+            0 if generation is None or generation.parent_id is None else generation.first_commit_ts
+        )
 
     def generation_at(self, agent: bytes, commit_ts: int) -> AgentGeneration | None:
-        """Returns the life that an agent had at `commit_ts`."""
-        life = self.life(agent)
-        if life is None or life.removed_at <= commit_ts:
-            return life if life is not None and life.first_commit_ts else None
+        """Returns the agent's generation at `commit_ts`."""
+        generation = self.last_generation(agent)
+        if generation is None or generation.removed_at <= commit_ts:
+            return generation if generation is not None and generation.first_commit_ts else None
         row = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
         if row is not None and row[0][:-8] == agent:
             return generations.decode_agent(row[1])
         return next(ended for ended_at, ended in self._ended[agent] if ended_at > commit_ts)
 
     def begin(self, agent: bytes, commit_ts: int) -> None:
-        """Begins the life of an agent with its first write."""
+        """Starts a generation with the agent's first write."""
         self._begin(agent, AgentGeneration(commit_ts))
 
     def begin_fork(
         self, agent: bytes, agent_id: str, commit_ts: int, parent_id: str, point: int
     ) -> None:
-        """Begins the life of an agent as its parent was at `point`."""
+        """Starts a generation as a fork of `parent_id` at `point`."""
         self._begin(agent, AgentGeneration(commit_ts, parent_id, point))
         parent = namespace_of(agent) + terminated(parent_id)
         self._puts.append((Table.FORKS, parent + u64(commit_ts), agent_id.encode()))
 
-    def _begin(self, agent: bytes, facts: AgentGeneration) -> None:
-        before = self.life(agent)
+    def _begin(self, agent: bytes, generation: AgentGeneration) -> None:
+        before = self.last_generation(agent)
         if before is not None:
-            facts = facts._replace(removed_at=before.removed_at, version=before.version)
-        self._set(agent, facts)
+            generation = generation._replace(removed_at=before.removed_at, version=before.version)
+        self._set(agent, generation)
 
     def end(self, agent: bytes, commit_ts: int, version: int) -> None:
-        """Ends the life of an agent. Later versions of its keys are above `version`."""
-        life = self.facts(agent)
-        if life is not None:
-            self._puts.append((Table.LIVES, agent + u64(commit_ts), generations.encode_agent(life)))
-            self._ended.setdefault(agent, []).append((commit_ts, life))
+        """Ends the agent's generation. Later versions of its keys exceed `version`."""
+        generation = self.current(agent)
+        if generation is not None:
+            self._puts.append(
+                (Table.LIVES, agent + u64(commit_ts), generations.encode_agent(generation))
+            )
+            self._ended.setdefault(agent, []).append((commit_ts, generation))
         self._set(agent, AgentGeneration(0, removed_at=commit_ts, version=version))
 
-    def _set(self, agent: bytes, facts: AgentGeneration) -> None:
-        self._facts[agent] = facts
+    def _set(self, agent: bytes, generation: AgentGeneration) -> None:
+        self._generations[agent] = generation
         self._ancestries.pop(agent, None)
         self._inherited.clear()
         self._masks.pop(agent, None)
-        self._puts.append((Table.AGENTS, agent, generations.encode_agent(facts)))
+        self._puts.append((Table.AGENTS, agent, generations.encode_agent(generation)))
 
     def ancestry(self, agent: bytes) -> Ancestry:
-        """Returns the ancestors of a fork, each with the last commit_ts that counts; else ()."""
+        """Returns the ancestors of the agent's current generation; empty if it is not a fork."""
         known = self._ancestries.get(agent)
         if known is not None:
             return known
-        facts = self.facts(agent)
-        if facts is None:
+        generation = self.current(agent)
+        if generation is None:
             return ()
-        ancestors = self._ancestries[agent] = self.ancestors(agent, facts)
+        ancestors = self._ancestries[agent] = self.ancestors(agent, generation)
         return ancestors
 
-    def ancestors(self, agent: bytes, facts: AgentGeneration) -> Ancestry:
-        """Returns the ancestors of an agent in one of its lives."""
+    def ancestors(self, agent: bytes, start: AgentGeneration) -> Ancestry:
+        """Returns the ancestors of one generation of an agent."""
         ancestors: list[Ancestor] = []
-        namespace, bound = namespace_of(agent), facts.point
-        life: AgentGeneration | None = facts
-        while life is not None and life.parent_id is not None:
-            ancestor = namespace + terminated(life.parent_id)
-            bound = min(bound, life.point)
-            life = self.generation_at(ancestor, bound)
-            if life is None or len(ancestors) == limits.FORK_DEPTH_MAX:
-                raise InvariantViolation(f"the fork {names(agent)} comes from no agent")
-            ancestors.append(Ancestor(ancestor, bound, life.removed_at))
+        namespace, bound = namespace_of(agent), start.point
+        generation: AgentGeneration | None = start
+        while generation is not None and generation.parent_id is not None:
+            ancestor = namespace + terminated(generation.parent_id)
+            bound = min(bound, generation.point)
+            generation = self.generation_at(ancestor, bound)
+            if generation is None or len(ancestors) == limits.FORK_DEPTH_MAX:
+                raise InvariantViolation(f"the fork {names(agent)} has no valid parent")
+            ancestors.append(Ancestor(ancestor, bound, generation.removed_at))
         return tuple(ancestors)
 
     def inherited(self, agent: bytes, key: bytes, level: int) -> Version | None:
-        """Returns the version that a fork inherits for a key it has not written; None: none.
+        """Returns the version that a fork inherits for a key it has not written, or None.
 
-        key: starts with the agent's key. Leases are never inherited: a fork copies a moment.
+        `key` starts with the agent's key. Leases are never inherited.
         """
-        life = self.life(agent)
-        if life is None or life.parent_id is None or key.startswith(_LEASE, len(agent)):
+        generation = self.last_generation(agent)
+        if generation is None or generation.parent_id is None or key.startswith(_LEASE, len(agent)):
             return None
         name = key[len(agent) :]
         if key not in self._inherited:
@@ -190,13 +190,13 @@ class Agents:
         """Returns the mask through which a fork reads each of its ancestors."""
         if agent not in self._masks:
             ancestry = self.ancestry(agent)
-            forks = [(agent, self.life(agent))]
+            forks = [(agent, self.last_generation(agent))]
             forks += [
                 (fork, self.generation_at(fork, through)) for fork, through, _ in ancestry[:-1]
             ]
             mask, masks = NO_MASK, []
-            for fork, life in forks:
-                began = 0 if life is None else life.first_commit_ts
+            for fork, generation in forks:
+                began = 0 if generation is None else generation.first_commit_ts
                 mask = mask.extended(completed_erasures(self._rows, fork, began))
                 masks.append(mask)
             self._masks[agent] = masks
@@ -204,22 +204,22 @@ class Agents:
 
     def events_at(self, agent: bytes, commit_ts: int) -> int:
         """Counts the events of an agent up to `commit_ts`, its ancestors' included."""
-        life = self.generation_at(agent, commit_ts)
-        if life is None:
+        generation = self.generation_at(agent, commit_ts)
+        if generation is None:
             return 0
-        own = self.last_number(agent, commit_ts, life.removed_at)
-        if own or life.parent_id is None:
+        own = self.last_number(agent, commit_ts, generation.removed_at)
+        if own or generation.parent_id is None:
             return own
-        parent = namespace_of(agent) + terminated(life.parent_id)
-        return self.events_at(parent, min(commit_ts, life.point))
+        parent = namespace_of(agent) + terminated(generation.parent_id)
+        return self.events_at(parent, min(commit_ts, generation.point))
 
     def last_number(self, agent: bytes, commit_ts: int, since: int = 0) -> int:
-        """Returns the number of an agent's last own event after `since`, up to `commit_ts`.
+        """Returns the number of the agent's last own event with since < commit_ts <= `commit_ts`.
 
-        Numbers go on from life to life. 0: there is no such event.
+        Numbers continue across generations. Returns 0 if there is no such event.
         """
-        for made_ts, number in reversed(self.new_events(agent)):
-            if since < made_ts <= commit_ts:
+        for event_ts, number in reversed(self.new_events(agent)):
+            if since < event_ts <= commit_ts:
                 return number
         last = self._rows.last(Table.AGENT_EVENTS, agent + u64(commit_ts))
         if last is not None and last[0][:-8] == agent and number_of(last[0]) > since:
@@ -227,11 +227,11 @@ class Agents:
         return 0
 
     def new_events(self, agent: bytes) -> list[tuple[int, int]]:
-        """Returns commit_ts and number of the events that this apply has made."""
+        """Returns the commit_ts and number of each of the agent's events in this batch."""
         puts = self._puts
-        for place in range(self._looked_through, len(puts)):
-            table, key, row = puts[place]
+        for index in range(self._puts_scanned, len(puts)):
+            table, key, row = puts[index]
             if table == Table.AGENT_EVENTS:
-                self._made.setdefault(key[:-8], []).append((number_of(key), number_of(row)))
-        self._looked_through = len(puts)
-        return self._made.get(agent, [])
+                self._new_events.setdefault(key[:-8], []).append((number_of(key), number_of(row)))
+        self._puts_scanned = len(puts)
+        return self._new_events.get(agent, [])

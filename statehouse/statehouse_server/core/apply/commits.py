@@ -1,17 +1,16 @@
-"""Turns committed transactions into rows, and knows the state after the last one."""
+"""Turns committed transactions into rows, and tracks the state after the last one."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from hashlib import sha256
-from itertools import repeat
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_server.core import codec, feature_levels, system_records
 from statehouse_server.core.apply.agents import Agents
-from statehouse_server.core.apply.records import Records
-from statehouse_server.core.apply.retention import pins
-from statehouse_server.core.codec import encode_record_header, event_hash
+from statehouse_server.core.apply.records import Records, Version
+from statehouse_server.core.codec import Group, Latest, encode_record_header, event_hash
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import (
     Table,
@@ -24,34 +23,24 @@ from statehouse_server.core.keys import (
     terminated,
     u64,
 )
-from statehouse_server.core.model import Committed, Kind
+from statehouse_server.core.model import ActionRow, Committed, Kind, Operation, Transaction
+from statehouse_server.core.view import Delete, Put, View
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from statehouse_server.core.apply.records import Version
-    from statehouse_server.core.codec import Group, Latest
-    from statehouse_server.core.model import ActionRow, Operation, Transaction
-    from statehouse_server.core.system_records import Fork, Label
-    from statehouse_server.core.view import Delete, Put, View
-
-
-# Module constants: looking up members of an enum is slow, and every operation needs these.
+# Enum member lookups are slow, and every operation needs these.
 _RECORDS, _LATEST, _EVENTS = Table.RECORDS, Table.LATEST, Table.EVENTS
 _AGENT_EVENTS = Table.AGENT_EVENTS
 _TOMBSTONE = Kind.TOMBSTONE.value
-_NO_SALTS: Final = repeat(b"")
 _DELETED: Final = encode_record_header(_TOMBSTONE, 0, salted=False)
 
 
 class Commits:
-    """The commits of an apply."""
+    """The commits of one batch of log entries."""
 
     def __init__(self, view: View) -> None:
         head = view.head()
         self._view = view
         self.stored_through = head.commit_ts
-        """The last commit_ts before this apply."""
+        """The last commit_ts before this batch."""
         self.commit_ts = head.commit_ts
         self.committed_at_us = head.committed_at_us
         self.chain_hash = head.chain_hash
@@ -59,42 +48,33 @@ class Commits:
         self.rules = head.rules
         self.access = head.access
         self.version = head.version
-        """The highest of all keys."""
+        """The highest version of any key."""
         self.events: list[bytes] = []
         """The rows of the new events, in commit order."""
         self.puts: list[Put] = []
-        self.salts: Iterator[bytes] = _NO_SALTS
+        self.salts: Iterator[bytes] = iter(())
         """For the values of the current group."""
         self._time_us = 0
-        self.level = max(head.level, 1)
+        self.level = head.level
         """The feature level of the current group."""
         self._headers: tuple[bytes, ...] = ()
-        """The header of new records, by kind; all records of a group share the time."""
+        """Record header by kind; all records of a group have the same timestamp."""
         self._latest: dict[bytes, Latest | None] = {}
-        """By key, and by agent: the number of its events."""
+        """Latest version by key. An agent's own entry holds its event count."""
         self.written: dict[bytes, Latest] = {}
-        """Those of them that this apply has changed."""
+        """The entries of `_latest` that this batch changed."""
         self._live: dict[bytes, bool] = {}
-        """Keys that came to hold a value, or ceased to."""
+        """Keys that gained (True) or lost (False) a value."""
         self._namespaces: set[bytes] = set()
 
     @cached_property
-    def pins(self) -> pins.Pins:
-        """The points that marks need; only trimming asks.
-
-        Not made before: it refers to this object, and such a cycle keeps the rows of an apply in
-        memory until the next garbage collection.
-        """
-        return pins.Pins(self._view, self)
-
-    @cached_property
     def records(self) -> Records:
-        """The versions of all keys; most applies need the last ones only."""
+        """All versions of all keys; most batches need only the latest ones."""
         return Records(self._view, self.stored_through, self.puts)
 
     @cached_property
     def agents(self) -> Agents:
-        """The agents; only first writes, forks, removals and marks ask."""
+        """Agent generations; needed only by first writes, forks, removals and system records."""
         return Agents(self._view, self.puts, self.records)
 
     # -- One group
@@ -104,21 +84,18 @@ class Commits:
         # The leader's clock may step back, but committed_at never decreases.
         self._time_us = time_us = max(group.committed_at_us, self.committed_at_us)
         self.level = level
-        self.salts = codec.salts(group.seed) if group.seed else _NO_SALTS
-        self._headers = codec.encode_record_headers(time_us, salted=bool(group.seed))
+        self.salts = codec.salts(group.seed)
+        self._headers = codec.encode_record_headers(time_us)
         return time_us
 
     def end_group(self, before: int) -> None:
-        """Indexes the group's time if it has committed something since `before`."""
+        """Adds the group to the time index if it committed anything after commit_ts `before`."""
         if self.commit_ts > before:
             self.committed_at_us = self._time_us
             self.puts.append((Table.TIMES, u64(self._time_us), u64(self.commit_ts)))
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> list[bytes]:
-        """Adds the rows that change more than once in an apply.
-
-        Returns the keys that came to hold a value.
-        """
+        """Adds the `LATEST` and `LIVE` rows; returns the keys that gained a value."""
         puts += [(_LATEST, key, codec.encode_latest(*last)) for key, last in self.written.items()]
         live = []
         for key, holds_value in self._live.items():
@@ -141,14 +118,14 @@ class Commits:
     ) -> Committed:
         """Commits the writes of a transaction.
 
-        operations: its own, or the plain writes made of them. salts: one for each value.
+        `operations` are its operations resolved into plain writes; `salts` has one salt per value.
         """
         commit_ts, time_us = self.commit_ts + 1, self._time_us
         # The hot path of every commit: local names, and few calls.
         puts, next_salt = self.puts, salts.__next__
         known, written = self._latest, self.written
         rows: list[tuple[object, ...]] = []
-        """As `EventOperationRow`, which is encoded alike."""
+        """Tuples that encode like `EventOperationRow`."""
         versions: list[int] = []
         encoded_ts = u64(commit_ts)
         for operation in operations:
@@ -156,10 +133,10 @@ class Commits:
             kind = operation.kind
             agent = agent_key(namespace, agent_id)
             key = agent + terminated(name)
-            # Most keys are new to an apply: `in` is cheaper than catching a KeyError.
+            # Most keys are not cached yet: `in` is cheaper than catching a KeyError.
             own = latest = known[key] if key in known else self._stored_latest(key)
             if own is None or self.removals:
-                latest = self._latest_in_life(agent, key, own)
+                latest = self._latest_in_generation(agent, key, own)
             version = 1 if latest is None else latest[0] + 1
             events = known[agent] if agent in known else self._stored_latest(agent)
             if events is None or self.removals:
@@ -214,15 +191,15 @@ class Commits:
             transaction.ranges,
             actions,
         )
-        body = codec.encode_event_fields(fields, self.level)
+        body = codec.encode_event_fields(fields)
         self.chain_hash = chain_hash = event_hash(self.chain_hash, body)
         row = chain_hash + body
         self.events.append(row)
         self.puts.append((_EVENTS, encoded_ts, row))
 
     def _first_write(self, namespace: str, agent: bytes, commit_ts: int) -> None:
-        """Lists the agent and its namespace if this is their first write."""
-        if self.agents.facts(agent) is not None:
+        """Registers the agent and its namespace if this is their first write."""
+        if self.agents.current(agent) is not None:
             return
         self.agents.begin(agent, commit_ts)
         key = namespace_key(namespace)
@@ -232,7 +209,7 @@ class Commits:
                 self.puts.append((Table.NAMESPACES, key, u64(commit_ts)))
 
     def begin_fork(self, agent: bytes, agent_id: str, parent_id: str, point: int) -> None:
-        """Lists an agent that begins as its parent was at `point`; commit its mark next."""
+        """Registers a fork of `parent_id` at `point`. Its system record must be committed next."""
         commit_ts = self.commit_ts + 1
         self.agents.begin_fork(agent, agent_id, commit_ts, parent_id, point)
         number = self.agents.events_at(namespace_of(agent) + terminated(parent_id), point)
@@ -240,14 +217,9 @@ class Commits:
         if before is None or before[0] < number:
             self._latest[agent] = (number, point, _TOMBSTONE, self._time_us)
 
-    def pin(self, agent: bytes, key: str, mark: Fork | Label) -> None:
-        """Notes which points a mark needs; commit it next."""
-        points = pins.points_of(self.agents, agent, mark, self.level)
-        self.puts += pins.rows_of(points, agent + terminated(key), self.commit_ts + 1)
-
     def end_agent(self, agent: bytes) -> None:
-        """Ends the life of an agent with the last commit."""
-        # Every key of the agent now reads as a tombstone with this version: no key may have had it.
+        """Ends the agent's current generation at the last commit."""
+        # Every key of the agent now reads as a tombstone with this version, so it must be unused.
         is_reserved = self.level >= feature_levels.GENERATION_LEVEL
         self.agents.end(agent, self.commit_ts, self.version + is_reserved)
         self.removals += 1
@@ -267,7 +239,7 @@ class Commits:
     def latest_of(self, agent: bytes, key: bytes) -> Latest | None:
         """Returns the last version of a key, inherited or own; `key` starts with `agent`."""
         own = self._latest[key] if key in self._latest else self._stored_latest(key)
-        return self._latest_in_life(agent, key, own) if own is None or self.removals else own
+        return self._latest_in_generation(agent, key, own) if own is None or self.removals else own
 
     def generation_start(self, agent: bytes) -> int:
         """Returns the commit_ts of the agent's last removal; 0 if there is none.
@@ -277,31 +249,31 @@ class Commits:
         """
         if not self.removals or self.level < feature_levels.GENERATION_LEVEL:
             return 0
-        life = self.agents.life(agent)
-        return 0 if life is None else life.removed_at
+        generation = self.agents.last_generation(agent)
+        return 0 if generation is None else generation.removed_at
 
     def live(self, prefix: bytes) -> Iterator[bytes]:
-        """Yields the own keys with this prefix that hold a value, in no order."""
+        """Yields the keys with this prefix that have a value, unordered, without inherited keys."""
         yield from (
             key for key, is_live in self._live.items() if is_live and key.startswith(prefix)
         )
-        found = self._view.first(Table.LIVE, prefix)
-        while found is not None and found[0].startswith(prefix):
-            if found[0] not in self._live:
-                yield found[0]
-            found = self._view.first(Table.LIVE, found[0] + b"\x00")
+        row = self._view.first(Table.LIVE, prefix)
+        while row is not None and row[0].startswith(prefix):
+            if row[0] not in self._live:
+                yield row[0]
+            row = self._view.first(Table.LIVE, row[0] + b"\x00")
 
-    def _latest_in_life(self, agent: bytes, key: bytes, own: Latest | None) -> Latest | None:
-        """Returns the last version in the agent's present life; its removal deleted all keys."""
-        life = self.agents.life(agent)
-        if own is not None and (life is None or own[1] > life.removed_at):
+    def _latest_in_generation(self, agent: bytes, key: bytes, own: Latest | None) -> Latest | None:
+        """Returns the latest version in the current generation; a removal deletes all keys."""
+        generation = self.agents.last_generation(agent)
+        if own is not None and (generation is None or own[1] > generation.removed_at):
             return own
         inherited = self.agents.inherited(agent, key, self.level)
         if inherited is not None:
             return inherited[0]
-        if life is None or not life.removed_at:
+        if generation is None or not generation.removed_at:
             return None
-        return life.version, life.removed_at, _TOMBSTONE, 0
+        return generation.version, generation.removed_at, _TOMBSTONE, 0
 
     def version_of(self, agent: bytes, key: bytes) -> Version | None:
         """Returns the last version of a key and its record row."""
@@ -322,14 +294,14 @@ class Commits:
             return 0
         before = self.agents.events_at(agent, commit_ts)
         if self.level >= feature_levels.REMOVED_RANGE_LEVEL:
-            # At that moment the agent may have been removed, and not begun anew.
+            # The agent may have been in the removed state at that point.
             before = max(before, self.agents.last_number(agent, commit_ts))
         return max(1, last[0] - before)
 
     def event_row(self, commit_ts: int) -> bytes:
-        """Returns the row of an event that must be there."""
-        made = commit_ts - self.stored_through - 1
-        row = self.events[made] if made >= 0 else self._view.get(_EVENTS, u64(commit_ts))
+        """Returns the row of an event that must exist."""
+        offset = commit_ts - self.stored_through - 1
+        row = self.events[offset] if offset >= 0 else self._view.get(_EVENTS, u64(commit_ts))
         if row is None:
             raise InvariantViolation(f"the event of commit_ts {commit_ts} is not in the store")
         return row

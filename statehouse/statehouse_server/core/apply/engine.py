@@ -1,15 +1,16 @@
-"""Applies committed log entries: turns submissions into rows, the same on every node.
+"""Applies committed log entries, turning submissions into the same rows on every node.
 
-One `Engine` serves one apply of one or more groups; each group sees the changes of those before it.
-The engine is pure: it reads through a `View` and returns its changes as `Effects`. A bad submission
-gets a `Rejected`, the same on every node. InvariantViolation (the store contradicts itself) and
-CodecError (a row or group cannot be read) mean that the node must stop.
+One `Engine` applies one batch of groups; each group sees the changes of the groups before it. The
+engine is pure: it reads through a `View` and returns its changes as `Effects`. An invalid
+submission gets the same `Rejected` on every node. On InvariantViolation (the store is inconsistent)
+or CodecError (a row or group cannot be decoded) the node must stop.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from msgspec import structs
 
@@ -20,40 +21,36 @@ from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.ranges import Ranges
 from statehouse_server.core.apply.repeats import repeated_answer
 from statehouse_server.core.apply.retention import watermarks
-from statehouse_server.core.apply.retention.pins import merged_agents
+from statehouse_server.core.apply.retention.pins import Pins, merged_agents, points_of, rows_of
 from statehouse_server.core.apply.retention.trimming import Trimming
+from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.apply.sessions import Sessions
 from statehouse_server.core.apply.system_preconditions import access_after, check_system_records
 from statehouse_server.core.apply.timers import Timers
-from statehouse_server.core.codec import CodecError, Head, fingerprint
+from statehouse_server.core.codec import CodecError, Group, Head, Receipt, fingerprint
+from statehouse_server.core.erasures import new_job
 from statehouse_server.core.keys import Table, agent_key, names, terminated
 from statehouse_server.core.model import (
     Action,
     ActionRow,
+    Answer,
     Committed,
+    Expiration,
     Kind,
     Operation,
     Rejected,
+    Submission,
     Transaction,
 )
 from statehouse_server.core.system_records import access
 from statehouse_server.core.system_records.access import AccessRecord
 from statehouse_server.core.validation import shape_fault
-from statehouse_server.core.view import Effects
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse_server.core.apply.retention.watermarks import Sweep
-    from statehouse_server.core.codec import Group, Receipt
-    from statehouse_server.core.model import Answer, Expiration, Submission
-    from statehouse_server.core.view import Delete, Put, View
-
+from statehouse_server.core.view import Delete, Effects, Put, View
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 _EXPIRE = Action.EXPIRE.value
 _EVENT_BYTES = 200
-"""About what a small event takes, with its index rows."""
+"""Approximate size of a small event, including its index rows."""
 _GROUPS_EXPIRED_MAX = limits.RECEIPT_GROUPS_EXPIRED_MAX
 
 
@@ -61,7 +58,7 @@ Entry = TypeVar("Entry")
 
 
 def batches(entries: Iterable[tuple[Entry, Group]]) -> Iterator[list[tuple[Entry, Group]]]:
-    """Yields log entries that may share an apply; one that forgets something stands alone."""
+    """Splits log entries into batches; an entry that erases or trims gets a batch of its own."""
     batch: list[tuple[Entry, Group]] = []
     for entry, group in entries:
         if batch and (group.is_alone or batch[-1][1].is_alone):
@@ -72,7 +69,7 @@ def batches(entries: Iterable[tuple[Entry, Group]]) -> Iterator[list[tuple[Entry
 
 
 class Engine:
-    """The changes that the groups applied so far make to a view."""
+    """Accumulates the changes that a batch of groups makes to a view."""
 
     def __init__(self, view: View) -> None:
         head = view.head()
@@ -82,25 +79,30 @@ class Engine:
         self._erasures = head.erasures
         self._erased = head.erased
         self._erasing: set[bytes] = set()
-        """The agents whose erasure this apply has begun."""
+        """Agents whose erasure started in this batch."""
         self._trimmed = head.trimmed
         self.trimmed_bytes = 0
-        """The size of the rows that this apply has trimmed, before compression; an estimate."""
+        """Estimated uncompressed size of the rows trimmed in this batch."""
         self._sweep: Sweep | None = None
-        """How far trimming has come, if this apply changes it."""
-        self._forgotten: tuple[list[Put], list[Delete]] = ([], [])
-        """What the step of an erasure, or of trimming, has changed."""
+        """Trimming progress, if this batch changed it."""
+        self._step_changes: tuple[list[Put], list[Delete]] = ([], [])
+        """Changes made by an erasure step or a trim step."""
         self._sessions = Sessions(view)
         self._commits = Commits(view)
         self._timers = Timers(view)
 
     @cached_property
     def _ranges(self) -> Ranges:
-        """Only transactions that have listed keys need it."""
+        """Created lazily: only transactions with range reads need it."""
         return Ranges(self._view, self._commits)
 
+    @cached_property
+    def _pins(self) -> Pins:
+        """Created lazily: only transactions with system records need it."""
+        return Pins(self._view, self._commits)
+
     def apply(self, group: Group, index: int) -> list[Answer]:
-        """Applies a group and returns an answer for each submission; log indexes must ascend."""
+        """Applies a group and returns one result per submission. Log indexes must ascend."""
         commits, sessions = self._commits, self._sessions
         self._level = max(self._level, group.level)
         time_us = commits.begin_group(group, self._level)
@@ -125,8 +127,8 @@ class Engine:
         live = commits.add_rows(puts, deletes)
         leases = self._timers.add_rows(puts, deletes)
         sessions.add_rows(puts, deletes)
-        puts += self._forgotten[0]
-        deletes += self._forgotten[1]
+        puts += self._step_changes[0]
+        deletes += self._step_changes[1]
         if self._sweep is not None:
             puts.append((Table.TRIMMED, watermarks.SWEEP, watermarks.encode_sweep(self._sweep)))
         head = Head(
@@ -153,23 +155,28 @@ class Engine:
         try:
             submission = codec.decode_submission(encoded)
             if not submission.transaction:
-                return self._end(submission.endings, time_us)
+                return self._expire(submission.expirations, time_us)
             transaction = codec.decode_transaction(submission.transaction)
         except CodecError as error:
             return preconditions.invalid(str(error))
-        marked = system_records.has_system_records(transaction)
-        fault = shape_fault(submission, transaction, marked=marked)
-        if marked and fault is None and self._level < feature_levels.QUOTA_LEVEL:
-            # Earlier releases know no such mark: it must leave as little behind here as there.
+        has_system = system_records.has_system_records(transaction)
+        fault = shape_fault(submission, transaction, has_system=has_system)
+        if has_system and fault is None and self._level < feature_levels.QUOTA_LEVEL:
+            # Older releases reject such a record as malformed, without a receipt. Do the same.
             is_access = transaction.operations[0].namespace == access.NAMESPACE
             if is_access and self._level < feature_levels.needed_by(transaction):
                 fault = feature_levels.too_early(self._level)
         is_early = self._level < feature_levels.REMOVING_ERASURE_LEVEL
-        if marked and fault is None and is_early and system_records.erases_and_removes(transaction):
+        if (
+            has_system
+            and fault is None
+            and is_early
+            and system_records.erases_and_removes(transaction)
+        ):
             fault = feature_levels.too_early(self._level)
         if fault is not None:
             return preconditions.invalid(fault)
-        if marked and transaction.operations[0].action == Action.RENEW:
+        if has_system and transaction.operations[0].action == Action.RENEW:
             return self._renew(transaction.operations[0], time_us, index)
         earlier = self._sessions.find_receipt(submission, transaction)
         if isinstance(earlier, Rejected):
@@ -179,82 +186,88 @@ class Engine:
         if self._erasures:
             erased = self._erased_agent(transaction)
             if erased:
-                # No receipt: the same op id may be tried again, and is decided then.
+                # No receipt is stored, so the client can retry with the same op id.
                 return preconditions.erasing(erased)
-        answer: Answer | None = self._refusal(transaction, submission.read_at, index, marked=marked)
+        answer: Answer | None = self._check(
+            transaction, submission.read_at, index, has_system=has_system
+        )
         if answer is None:
-            answer = self._commit(transaction, submission.user, index, marked=marked)
+            answer = self._commit(transaction, submission.user, index, has_system=has_system)
         self._sessions.remember(submission, transaction, answer, index)
         return answer
 
     def _repeat_answer(
         self, receipt: Receipt, submission: Submission, transaction: Transaction
     ) -> Answer:
-        """Repeats the first answer to an op id if the transaction is the same."""
+        """Returns the original result of a retried op id, if the transaction is the same."""
         if not isinstance(receipt, int):
-            first, refused = receipt
-            same = fingerprint(submission.transaction) == first
-            return refused if same else preconditions.op_id_reused(transaction.sequence)
+            original, rejected = receipt
+            same = fingerprint(submission.transaction) == original
+            return rejected if same else preconditions.op_id_reused(transaction.sequence)
         event = codec.decode_event(self._commits.event_row(receipt))
         answer = repeated_answer(event, transaction, submission.user, self._commits.records)
         return answer or preconditions.op_id_reused(transaction.sequence)
 
-    def _refusal(
-        self, transaction: Transaction, read_at: int, index: int, *, marked: bool
+    def _check(
+        self, transaction: Transaction, read_at: int, index: int, *, has_system: bool
     ) -> Rejected | None:
-        """Checks everything that the state before the transaction decides."""
+        """Checks the transaction against the current state; returns None if it may commit."""
         commits = self._commits
-        refused = None
+        rejected = None
         if transaction.preconditions:
-            refused = preconditions.conditions_refusal(transaction.preconditions, read_at, commits)
-        if transaction.ranges and refused is None:
-            refused = self._ranges.refusal(transaction.ranges, index)
-        if self._claims and refused is None:
-            refused = preconditions.owner_refusal(transaction, commits)
+            rejected = preconditions.check_preconditions(
+                transaction.preconditions, read_at, commits
+            )
+        if transaction.ranges and rejected is None:
+            rejected = self._ranges.check(transaction.ranges, index)
+        if self._claims and rejected is None:
+            rejected = preconditions.check_owner(transaction, commits)
         causes = transaction.metadata.caused_by
-        if causes and refused is None:
-            refused = preconditions.causes_refusal(causes, commits.commit_ts)
-        if marked and refused is None:
-            refused = check_system_records(transaction, commits)
-        if marked and refused is None and self._erased[0]:
-            refused = self._ranges.merge_refusal(transaction)
-        return refused
+        if causes and rejected is None:
+            rejected = preconditions.check_causes(causes, commits.commit_ts)
+        if has_system and rejected is None:
+            rejected = check_system_records(transaction, commits, self._pins)
+        if has_system and rejected is None and self._erased[0]:
+            rejected = self._ranges.check_merge(transaction)
+        return rejected
 
-    def _commit(self, transaction: Transaction, user: str, index: int, *, marked: bool) -> Answer:
+    def _commit(
+        self, transaction: Transaction, user: str, index: int, *, has_system: bool
+    ) -> Answer:
         commits = self._commits
-        if marked:
+        if has_system:
             transaction = system_records.with_own_commit(transaction, commits.commit_ts + 1)
         operations = transaction.operations
         for operation in operations:
             if operation.action or operation.ttl_us:
-                return self._commit_actions(transaction, user, index, marked=marked)
-        if marked:
-            self._set_marks(operations, index)
+                return self._commit_actions(transaction, user, index, has_system=has_system)
+        if has_system:
+            self._apply_system_records(operations, index)
         answer = commits.commit(transaction, operations, commits.salts, user)
-        if marked and operations[0].key == system_records.ERASED:
+        if has_system and operations[0].key == system_records.ERASED:
             self._begin_erasure(operations[0], answer)
-        if marked and operations[-1].key == system_records.REMOVED:
+        if has_system and operations[-1].key == system_records.REMOVED:
             self._remove(operations[-1])
         return answer
 
     def _commit_actions(
-        self, transaction: Transaction, user: str, index: int, *, marked: bool
+        self, transaction: Transaction, user: str, index: int, *, has_system: bool
     ) -> Answer:
-        """Commits a transaction that does more than to write and to delete."""
+        """Commits a transaction with appends, increments, creates or TTLs."""
         commits = self._commits
         writes = Writes(transaction, commits)
-        if writes.refused is not None:
-            return writes.refused
-        if marked:
-            self._set_marks(transaction.operations, index)
+        if writes.rejected is not None:
+            return writes.rejected
+        if has_system:
+            self._apply_system_records(transaction.operations, index)
         salts, actions = iter(writes.salts), tuple(writes.actions)
         answer = commits.commit(transaction, writes.operations, salts, user, actions)
         for key, ttl_us in writes.ttls():
             self._timers.start_expiry(key, answer.committed_at_us + ttl_us, answer.commit_ts)
         return writes.answer(answer)
 
-    def _set_marks(self, operations: tuple[Operation, ...], index: int) -> None:
-        """Does what a fork and leases change besides their records."""
+    def _apply_system_records(self, operations: tuple[Operation, ...], index: int) -> None:
+        """Applies the side effects of system records: pins, forks, leases and counters."""
         for operation in operations:
             agent_id, key = operation.agent_id, operation.key
             if (
@@ -262,34 +275,44 @@ class Engine:
                 or agent_id == system_records.CURSORS
             ):
                 continue
-            mark = system_records.decode_system_record(
+            system_record = system_records.decode_system_record(
                 agent_id, key, operation.kind, operation.value
             )
-            if isinstance(mark, AccessRecord):
-                self._commits.access = access_after(mark, self._commits)
+            if isinstance(system_record, AccessRecord):
+                self._commits.access = access_after(system_record, self._commits)
                 continue
             agent = agent_key(operation.namespace, agent_id)
-            if isinstance(mark, system_records.Fork) or (
-                isinstance(mark, system_records.Label) and mark.commit_ts
+            if isinstance(system_record, system_records.Fork) or (
+                isinstance(system_record, system_records.Label) and system_record.commit_ts
             ):
-                self._commits.pin(agent, key, mark)
-            if isinstance(mark, system_records.Rule):
+                self._pin(agent, key, system_record)
+            if isinstance(system_record, system_records.Rule):
                 is_new = not self._holds_value(agent, agent + terminated(key))
-                self._commits.rules += is_new - mark.deleted
+                self._commits.rules += is_new - system_record.deleted
                 self._sweep = structs.replace(self._last_sweep(), through=0, ended_at_us=0)
-            elif isinstance(mark, system_records.Fork):
-                self._commits.begin_fork(agent, agent_id, mark.parent_id, mark.commit_ts)
-            elif isinstance(mark, system_records.Lease):
+            elif isinstance(system_record, system_records.Fork):
+                self._commits.begin_fork(
+                    agent, agent_id, system_record.parent_id, system_record.commit_ts
+                )
+            elif isinstance(system_record, system_records.Lease):
                 lease = agent + terminated(key)
-                if not mark.name:
-                    self._claims += 1 if mark.ttl_us else -1
-                if mark.ttl_us:
-                    self._timers.renew_lease(lease, index, mark.ttl_us)
+                if not system_record.name:
+                    self._claims += 1 if system_record.ttl_us else -1
+                if system_record.ttl_us:
+                    self._timers.renew_lease(lease, index, system_record.ttl_us)
                 else:
                     self._timers.end_lease(lease)
 
+    def _pin(
+        self, agent: bytes, key: str, holder: system_records.Fork | system_records.Label
+    ) -> None:
+        """Pins the points that a fork or label needs. Its record must be committed next."""
+        commits = self._commits
+        points = points_of(commits.agents, agent, holder, commits.level)
+        commits.puts += rows_of(points, agent + terminated(key), commits.commit_ts + 1)
+
     def _remove(self, operation: Operation) -> None:
-        """Ends an agent with all its keys and leases, whatever their number."""
+        """Removes an agent with all its keys and leases, in constant time."""
         commits = self._commits
         agent = agent_key(operation.namespace, operation.agent_id)
         self._claims -= self._holds_value(agent, agent + terminated(system_records.LEASE))
@@ -303,26 +326,30 @@ class Engine:
 
     def _begin_erasure(self, operation: Operation, answer: Committed) -> None:
         agent_id, key = operation.agent_id, operation.key
-        mark = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
+        system_record = system_records.decode_system_record(
+            agent_id, key, operation.kind, operation.value
+        )
         agent = agent_key(operation.namespace, agent_id)
-        if isinstance(mark, system_records.Erasure):
-            job = erasure.new_job(agent, mark, answer.commit_ts, answer.committed_at_us)
+        if isinstance(system_record, system_records.Erasure):
+            job = new_job(agent, system_record, answer.commit_ts, answer.committed_at_us)
             self._commits.puts.append(job)
             self._erasing.add(agent)
             self._erasures += 1
 
     def _erased_agent(self, transaction: Transaction) -> str:
-        """Returns the first agent of a transaction that is being erased, or inherits from one."""
+        """Returns the first agent of a transaction that is being erased or has such an ancestor."""
         scopes = {
-            (one.namespace, one.agent_id)
-            for some in (transaction.operations, transaction.preconditions, transaction.ranges)
-            for one in some
+            (item.namespace, item.agent_id)
+            for items in (transaction.operations, transaction.preconditions, transaction.ranges)
+            for item in items
         }
         agents = self._commits.agents
         read: list[tuple[str, list[bytes]]] = []
         for namespace, agent_id in sorted(scopes):
             agent = agent_key(namespace, agent_id)
-            read.append((agent_id, [agent, *[one.agent for one in agents.ancestry(agent)]]))
+            read.append(
+                (agent_id, [agent, *[ancestor.agent for ancestor in agents.ancestry(agent)]])
+            )
         if self._level >= feature_levels.MERGED_ERASURE_LEVEL:
             read += merged_agents(transaction, self._commits)
         for agent_id, keys in read:
@@ -334,7 +361,7 @@ class Engine:
     def _erase(self, index: int) -> None:
         step = erasure.Step(self._view, self._commits)
         done = step.run()
-        self._forgotten = step.puts, step.deletes
+        self._step_changes = step.puts, step.deletes
         if done:
             self._erasures -= 1
             self._erased = max(self._erased[0], done), index
@@ -348,14 +375,17 @@ class Engine:
         horizon = self._sessions.horizon(time_us, self._commits.commit_ts)
         step = Trimming(self._view, self._commits, time_us, horizon, self._last_sweep())
         step.run()
-        self._forgotten = [(*place, row) for place, row in step.puts.items()], list(step.deletes)
+        self._step_changes = (
+            [(*row_key, row) for row_key, row in step.puts.items()],
+            list(step.deletes),
+        )
         self._sweep, self._trimmed = step.sweep, max(self._trimmed, step.through)
         self.trimmed_bytes += step.trimmed.size_bytes + step.trimmed.events * _EVENT_BYTES
 
-    # -- What ends by itself
+    # -- Leases and expiry
 
     def _renew(self, operation: Operation, time_us: int, index: int) -> Answer:
-        """Lets a lease go on. Makes no event, and a retry does no harm."""
+        """Renews a lease. This is idempotent and creates no event."""
         commits = self._commits
         agent = agent_key(operation.namespace, operation.agent_id)
         key = agent + terminated(operation.key)
@@ -365,31 +395,31 @@ class Engine:
         self._timers.renew_lease(key, index, lease.ttl_us)
         return Committed(commits.commit_ts, time_us, (latest[0],))
 
-    def _end(self, endings: tuple[Expiration, ...], time_us: int) -> Answer:
-        """Ends values and leases that the leader found expired, where that still holds."""
+    def _expire(self, expirations: tuple[Expiration, ...], time_us: int) -> Answer:
+        """Deletes the values and leases that the leader reported as expired, if they still are."""
         operations = []
-        for ending in endings:
-            namespace, agent_id, name = names(ending.key)
-            if self._is_over(ending, agent_key(namespace, agent_id), name, time_us):
+        for expiration in expirations:
+            namespace, agent_id, name = names(expiration.key)
+            if self._try_expire(expiration, agent_key(namespace, agent_id), name, time_us):
                 operations.append(Operation(namespace, agent_id, name, _TOMBSTONE, b""))
         if not operations:
             return Committed(self._commits.commit_ts, time_us, ())
         transaction = Transaction(b"", 0, "expired", tuple(operations))
-        rows = tuple([ActionRow(place, _EXPIRE) for place in range(len(operations))])
+        rows = tuple([ActionRow(index, _EXPIRE) for index in range(len(operations))])
         return self._commits.commit(transaction, operations, self._commits.salts, actions=rows)
 
-    def _is_over(self, ending: Expiration, agent: bytes, name: str, time_us: int) -> bool:
-        key, timers = ending.key, self._timers
+    def _try_expire(self, expiration: Expiration, agent: bytes, name: str, time_us: int) -> bool:
+        key, timers = expiration.key, self._timers
         if name.startswith(system_records.LEASE):
             lease = timers.lease(key)
-            if lease is None or lease.renewed_at != ending.number:
+            if lease is None or lease.renewed_at != expiration.number:
                 return False
             timers.end_lease(key)
             # The agent may have been removed meanwhile.
             is_held = self._holds_value(agent, key)
             self._claims -= is_held and name == system_records.LEASE
             return is_held
-        commit_ts = timers.expire(key, ending.number, time_us)
+        commit_ts = timers.expire(key, expiration.number, time_us)
         latest = self._commits.latest_of(agent, key)
         if latest is None or latest[1] <= self._commits.generation_start(agent):
             return False

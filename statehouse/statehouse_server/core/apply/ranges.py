@@ -1,40 +1,44 @@
-"""Checks the lists and scans that a transaction has read: nobody may have written into them since.
+"""Validates range reads: no commit may have written into a range since it was read.
 
-It looks through the agent's later events instead of the keys, so a list of a million keys costs
-nothing unless somebody writes. A fork's own events are enough: what it inherits never changes,
-unless it is erased.
+The check scans the agent's later events, not its keys, so a range of a million keys costs nothing
+unless the agent was written. For a fork, its own events suffice: inherited values only change by
+erasure.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
 from statehouse_server.core.apply import preconditions
-from statehouse_server.core.apply.erasure import erased_between
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention.pins import merged_agents
+from statehouse_server.core.erasures import erased_between
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, agent_key, number_of, u64
-from statehouse_server.core.model import Conflict, Expectation, Kind, Precondition, Rejected
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from statehouse_server.core.apply.commits import Commits
-    from statehouse_server.core.model import EventOperationRow, KeyRange, Transaction
-    from statehouse_server.core.view import View
+from statehouse_server.core.model import (
+    Conflict,
+    EventOperationRow,
+    Expectation,
+    KeyRange,
+    Kind,
+    Precondition,
+    Rejected,
+    Transaction,
+)
+from statehouse_server.core.view import View
 
 _Write = tuple[int, "EventOperationRow"]
 """An operation and its commit_ts."""
 
 _UNCHANGED = Expectation.UNCHANGED_SINCE.value
 _ORDINARY = "\x01"
-"""No name that a client gives sorts before this, and no mark behind it."""
+"""Client keys sort at or after this, system records before it."""
 
 
 class _Writes:
-    """The last write to each key of an agent after commit_ts `since`, as far as it was needed."""
+    """The last write to each key of an agent in the commits after `since`, up to `through`."""
 
     def __init__(self, stored_through: int) -> None:
         self.since = self.through = stored_through
@@ -45,7 +49,7 @@ class _Writes:
         """Sorted."""
 
     def add(self, writes: Iterable[_Write], *, earlier: bool = False) -> None:
-        """Adds writes in commit order; earlier: they come before those that are known."""
+        """Adds writes given in commit order; `earlier` means they precede the known ones."""
         last = self._last
         for write in reversed(list(writes)) if earlier else writes:
             key = write[1].key
@@ -55,25 +59,29 @@ class _Writes:
             elif not earlier:
                 last[key] = write
 
-    def within(self, one: KeyRange) -> _Write | None:
-        """The first key of the range, as names sort, that was written after it was read."""
+    def within(self, key_range: KeyRange) -> _Write | None:
+        """Returns the write to the first key in the range that changed after it was read."""
         for key in (system_records.ERASED, system_records.FORK, system_records.REMOVED):
-            # A fork brings all keys of its parent; a removal takes all, an erasure any.
-            if key in self._last and self._last[key][0] > one.commit_ts:
+            # Forks, removals and erasures can change any key.
+            if key in self._last and self._last[key][0] > key_range.commit_ts:
                 return self._last[key]
-        low, high = (one.last, one.after) if one.reverse else (one.after, one.last)
+        low, high = (
+            (key_range.last, key_range.after)
+            if key_range.reverse
+            else (key_range.after, key_range.last)
+        )
         keys = self._keys
-        for place in range(bisect_left(keys, max(low, one.prefix, _ORDINARY)), len(keys)):
-            key = keys[place]
-            if not key.startswith(one.prefix) or (high and key > high):
+        for index in range(bisect_left(keys, max(low, key_range.prefix, _ORDINARY)), len(keys)):
+            key = keys[index]
+            if not key.startswith(key_range.prefix) or (high and key > high):
                 return None
-            if self._last[key][0] > one.commit_ts and key != one.after:
+            if self._last[key][0] > key_range.commit_ts and key != key_range.after:
                 return self._last[key]
         return None
 
 
 class Ranges:
-    """The later writes to agents whose keys were listed."""
+    """Detects conflicts with range reads, caching the later writes of each agent."""
 
     def __init__(self, view: View, commits: Commits) -> None:
         self._view = view
@@ -81,52 +89,56 @@ class Ranges:
         self._stored_through = commits.stored_through
         self._erased_through = self._erased_since = view.head().erased[0]
         self._erased: dict[bytes, int] = {}
-        """When agents were erased last, since `_erased_since`; each row is read once."""
+        """The last erasure of each agent after `_erased_since`; each row is read once."""
         self._writes: dict[bytes, _Writes] = {}
         self._index = 0
         """The log index of the current group."""
         self._counts: dict[bytes, int] = {}
-        """The events that the current group has looked through, by agent."""
+        """Number of events that the current group has scanned, by agent."""
         self._events = 0
         """Their sum."""
 
-    def refusal(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
-        """Refuses a transaction that read a range into which somebody wrote; None: nobody did.
+    def check(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
+        """Rejects a transaction if any range that it read has changed; otherwise returns None.
 
-        index: of its group; each may look through events anew.
+        `index` is the log index of its group. Each group has its own scan budget.
         """
         if index != self._index:
             self._index, self._counts, self._events = index, {}, 0
         commits = self._commits
         counts: dict[bytes, int] = {}
-        for one in ranges:
-            if one.commit_ts > commits.commit_ts:
-                what = f"a range of agent {one.agent_id!r} was read at commit_ts {one.commit_ts}"
-                return preconditions.future(what, commits.commit_ts)
-            agent = agent_key(one.namespace, one.agent_id)
-            if self._loses_inherited(agent, one.commit_ts):
-                return _erased(one)
-            events = commits.events_after(agent, one.commit_ts)
+        for key_range in ranges:
+            if key_range.commit_ts > commits.commit_ts:
+                subject = f"a range of agent {key_range.agent_id!r} was read at commit_ts"
+                return preconditions.future(f"{subject} {key_range.commit_ts}", commits.commit_ts)
+            agent = agent_key(key_range.namespace, key_range.agent_id)
+            if self._loses_inherited(agent, key_range.commit_ts):
+                return _erased(key_range)
+            events = commits.events_after(agent, key_range.commit_ts)
             if not events:
                 continue
             counts[agent] = max(events, counts.get(agent, 0))
-            if not self._may_look_through(counts):
-                return _busy(one)
-            writes = self._writes_after(agent, one.commit_ts)
-            write = writes.within(one)
+            if not self._charge_scan(counts):
+                return _busy(key_range)
+            writes = self._writes_after(agent, key_range.commit_ts)
+            write = writes.within(key_range)
             if write is not None:
-                return _changed(one, *write)
-            if len(writes.events) - bisect_right(writes.events, one.commit_ts) < events:
-                # Some were trimmed, and nobody knows what they wrote.
-                return _busy(one)
+                return _changed(key_range, *write)
+            if len(writes.events) - bisect_right(writes.events, key_range.commit_ts) < events:
+                # Some events were trimmed, so their writes are unknown.
+                return _busy(key_range)
         return None
 
-    def merge_refusal(self, transaction: Transaction) -> Rejected | None:
-        """Refuses a merge if values of what it merges were erased after it had read them."""
+    def check_merge(self, transaction: Transaction) -> Rejected | None:
+        """Rejects a merge if values of its source were erased after it read them."""
         if self._commits.level < feature_levels.MERGED_ERASURE_LEVEL:
             return None
-        # A merge requires of each key it writes that it is unchanged since the merge read it.
-        since = [one.number for one in transaction.preconditions if one.expectation == _UNCHANGED]
+        # A merge requires each key that it writes to be unchanged since it was read.
+        since = [
+            condition.number
+            for condition in transaction.preconditions
+            if condition.expectation == _UNCHANGED
+        ]
         if not since or self._erased_through <= min(since):
             return None
         for agent_id, agents in merged_agents(transaction, self._commits):
@@ -135,26 +147,26 @@ class Ranges:
         return None
 
     def _loses_inherited(self, agent: bytes, commit_ts: int) -> bool:
-        """Whether values were erased after `commit_ts` that a fork may have inherited."""
+        """Whether an ancestor of the agent was erased after `commit_ts`."""
         if self._erased_through <= commit_ts:
             return False
         if self._commits.level < feature_levels.INHERITED_ERASURE_LEVEL:
             return False
         ancestry = self._commits.agents.ancestry(agent)
-        return self._is_erased([one.agent for one in ancestry], commit_ts)
+        return self._is_erased([ancestor.agent for ancestor in ancestry], commit_ts)
 
     def _is_erased(self, agents: list[bytes], commit_ts: int) -> bool:
-        """Whether values of one of these agents were erased after `commit_ts`."""
+        """Whether any of these agents was erased after `commit_ts`."""
         if agents and commit_ts < self._erased_since:
             earlier = erased_between(self._view, commit_ts, self._erased_since)
             self._erased = earlier | self._erased
             self._erased_since = commit_ts
         return any(self._erased.get(agent, 0) > commit_ts for agent in agents)
 
-    def _may_look_through(self, counts: dict[bytes, int]) -> bool:
-        """Whether these numbers of events are within the limits of transaction and group.
+    def _charge_scan(self, counts: dict[bytes, int]) -> bool:
+        """Charges the scan budgets of the transaction and group; False if either is exceeded.
 
-        The limits count what the log says, not what is read: groups may share an apply.
+        Cached events count too: the result must not depend on how groups are batched.
         """
         if sum(counts.values()) > limits.RANGE_EVENTS_MAX:
             return False
@@ -176,20 +188,23 @@ class Ranges:
             writes.add(self._rows_of(agent, stored), earlier=True)
             writes.events[:0] = stored
             writes.since = after
-        made = self._commits.agents.new_events(agent)
-        new = [commit_ts for commit_ts, _ in made[bisect_right(made, (writes.through + 1,)) :]]
+        batch_events = self._commits.agents.new_events(agent)
+        new = [
+            commit_ts
+            for commit_ts, _ in batch_events[bisect_right(batch_events, (writes.through + 1,)) :]
+        ]
         writes.add(self._rows_of(agent, new))
         writes.events += new
         writes.through = self._commits.commit_ts
         return writes
 
     def _stored_events(self, agent: bytes, after: int, through: int) -> Iterator[int]:
-        """Yields the commit_ts of an agent's events before this apply."""
+        """Yields the commit_ts of the agent's events from before this batch."""
         while after < through:
-            found = self._view.first(Table.AGENT_EVENTS, agent + u64(after + 1))
-            if found is None or not found[0].startswith(agent):
+            row = self._view.first(Table.AGENT_EVENTS, agent + u64(after + 1))
+            if row is None or not row[0].startswith(agent):
                 return
-            after = number_of(found[0])
+            after = number_of(row[0])
             if after <= through:
                 yield after
 
@@ -203,23 +218,25 @@ class Ranges:
         ]
 
 
-def _changed(one: KeyRange, commit_ts: int, row: EventOperationRow) -> Rejected:
-    precondition = Precondition(row.namespace, row.agent_id, row.key, _UNCHANGED, one.commit_ts)
+def _changed(key_range: KeyRange, commit_ts: int, row: EventOperationRow) -> Rejected:
+    precondition = Precondition(
+        row.namespace, row.agent_id, row.key, _UNCHANGED, key_range.commit_ts
+    )
     exists = row.kind != Kind.TOMBSTONE
     return Rejected(
         Reason.CONFLICT.value,
         f"key {system_records.display_name(row.agent_id, row.key)!r} of agent "
-        f"{row.agent_id!r} was written after its keys with prefix {one.prefix!r} were read; "
+        f"{row.agent_id!r} was written after its keys with prefix {key_range.prefix!r} were read; "
         "nothing was written: read again and retry",
         (Conflict(precondition, row.version, commit_ts, exists),),
     )
 
 
-def _erased(one: KeyRange) -> Rejected:
+def _erased(key_range: KeyRange) -> Rejected:
     return Rejected(
         Reason.CONFLICT.value,
-        f"values that agent {one.agent_id!r} had inherited were erased after its keys with prefix "
-        f"{one.prefix!r} were read; nothing was written: read again and retry",
+        f"values that agent {key_range.agent_id!r} had inherited were erased after its keys with "
+        f"prefix {key_range.prefix!r} were read; nothing was written: read again and retry",
     )
 
 
@@ -231,10 +248,11 @@ def _erased_source(agent_id: str) -> Rejected:
     )
 
 
-def _busy(one: KeyRange) -> Rejected:
+def _busy(key_range: KeyRange) -> Rejected:
     return Rejected(
         Reason.CONFLICT.value,
-        f"range too busy: since the keys of agent {one.agent_id!r} with prefix {one.prefix!r} were "
-        f"read, it had more commits than are kept or looked through (range_events_max = "
-        f"{limits.RANGE_EVENTS_MAX}); nothing was written: read again and retry",
+        f"range too busy: since the keys of agent {key_range.agent_id!r} with prefix "
+        f"{key_range.prefix!r} were read, it had more commits than are retained or can be checked "
+        f"(range_events_max = {limits.RANGE_EVENTS_MAX}); nothing was written: read again and "
+        "retry",
     )

@@ -1,40 +1,36 @@
-"""Finds versions of keys during an apply: those that it made, then the stored ones.
+"""Looks up key versions during a batch: first its own writes, then the stored rows.
 
-The result must not depend on how groups share an apply, so new rows are searched first.
+Searching both keeps results independent of how groups are batched.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse_server.core import codec
+from statehouse_server.core.codec import Latest
 from statehouse_server.core.errors import InvariantViolation
-from statehouse_server.core.keys import PLACE_BYTES, Table, names, record_key, record_place
-
-if TYPE_CHECKING:
-    from statehouse_server.core.codec import Latest
-    from statehouse_server.core.view import Put, StoredRows
+from statehouse_server.core.keys import SUFFIX_BYTES, Table, decode_record_suffix, names, record_key
+from statehouse_server.core.view import Put, StoredRows
 
 Version = tuple["Latest", bytes]
 """A version of a key and its record row."""
 
 
 class Records:
-    """The versions of all keys as of the last transaction of an apply."""
+    """The versions of all keys as of the last applied transaction."""
 
     def __init__(self, rows: StoredRows, stored_through: int, puts: list[Put]) -> None:
-        """stored_through: the last stored commit_ts. puts: the new rows; the engine adds more."""
+        """`stored_through` is the last stored commit_ts; the engine keeps appending to `puts`."""
         self._rows = rows
         self._stored_through = stored_through
         self._puts = puts
-        self._made: dict[bytes, list[Version]] = {}
-        """The new versions of each key, the oldest first."""
-        self._looked_through = 0
+        self._new: dict[bytes, list[Version]] = {}
+        """The new versions of each key, oldest first."""
+        self._puts_scanned = 0
 
     def at(self, key: bytes, commit_ts: int) -> Version | None:
-        """Returns the last version of a key up to `commit_ts`; None: there is none."""
+        """Returns the last version of a key up to `commit_ts`, or None."""
         if commit_ts > self._stored_through:
-            for version in reversed(self._made_now(key)):
+            for version in reversed(self._new_versions(key)):
                 if version[0][1] <= commit_ts:
                     return version
         row = self._rows.first(Table.RECORDS, record_key(key, commit_ts))
@@ -43,29 +39,29 @@ class Records:
         return _version(*row)
 
     def row(self, key: bytes, commit_ts: int, version: int) -> bytes:
-        """Returns the record row of a version that must be there."""
+        """Returns the record row of a version that must exist."""
         if commit_ts > self._stored_through:
-            # Mostly it is the last one; numbers leap where an agent was removed.
-            made = reversed(self._made_now(key))
-            row = next((row for latest, row in made if latest[0] == version), None)
+            # Usually the last one. Search instead of indexing: removals leave gaps in the numbers.
+            versions = reversed(self._new_versions(key))
+            row = next((row for latest, row in versions if latest[0] == version), None)
         else:
             row = self._rows.get(Table.RECORDS, record_key(key, commit_ts, version))
         if row is None:
             raise InvariantViolation(f"version {version} of key {names(key)} is not in the store")
         return row
 
-    def _made_now(self, key: bytes) -> list[Version]:
+    def _new_versions(self, key: bytes) -> list[Version]:
         puts = self._puts
-        for place in range(self._looked_through, len(puts)):
-            table, row_key, row = puts[place]
+        for index in range(self._puts_scanned, len(puts)):
+            table, row_key, row = puts[index]
             if table == Table.RECORDS:
-                made = self._made.setdefault(row_key[:-PLACE_BYTES], [])
-                made.append(_version(row_key, row))
-        self._looked_through = len(puts)
-        return self._made.get(key, [])
+                versions = self._new.setdefault(row_key[:-SUFFIX_BYTES], [])
+                versions.append(_version(row_key, row))
+        self._puts_scanned = len(puts)
+        return self._new.get(key, [])
 
 
 def _version(row_key: bytes, row: bytes) -> Version:
-    commit_ts, version = record_place(row_key)
+    commit_ts, version = decode_record_suffix(row_key)
     kind, committed_at_us = codec.decode_record_header(row)
     return (version, commit_ts, kind, committed_at_us), row

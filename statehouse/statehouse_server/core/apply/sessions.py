@@ -1,51 +1,44 @@
-"""Makes commits exactly-once: stores the first answer to each op id, and expires old ones.
+"""Exactly-once commits: stores the first result of each op id, and expires old results.
 
-An op id is a client id and a sequence. The first answer (committed or conflict) is stored as its
-receipt, in the same step as its effects. The receipts of one client from one log entry share a row,
-found by their highest sequence. A session row for each client says which sequences are still open:
+An op id is an idempotency key: a client id and a sequence number. Its first result, a commit or a
+rejection, is stored as a receipt atomically with its effects (compare client sessions in section
+6.3 of Ongaro's Raft dissertation). One client's receipts from one log entry share a row, keyed by
+their highest sequence. Each client has a session row:
 
-    acknowledged  the client will never ask about sequences up to here again
-    expired       the highest sequence whose receipt was deleted for its age
-    highest       the highest sequence that has, or had, a receipt
+acknowledged  the client will never retry sequences up to here
+expired       the highest sequence whose receipt has expired
+highest       the highest sequence that has, or had, a receipt
 
-Why no op id is ever decided twice. Suppose (c, s) was decided, and an attempt at it comes later.
-While c's session row lives it only grows, and highest >= s. If s <= acknowledged: refused. If the
-receipt is still there, it is found and answers: its row's key is not below s, and all such rows of
-c are looked through. If it was deleted, then for its age, and s <= expired: refused. If the session
-row itself was deleted, that happened when its newest receipt, in the group at log index i, had aged
-out. Then `sessions_floor` rose above the last commit_ts of that group. The client was born at a
-commit_ts that was reached before it proposed anything, so not above the last commit_ts of that
-group, which is below the floor: refused, as a client without a session. So a second decision is
-never reached, however attempts are lost, doubled, delayed or reordered. A refusal for these reasons
-says only that the window has passed; it never claims that nothing was written.
+No op id is decided twice. Suppose (c, s) was decided and is retried. While c's session row exists,
+its fields only grow, so highest >= s. If s <= acknowledged, the retry is rejected. If the receipt
+still exists, it is found, because its row's key is at least s and all such rows of c are searched.
+If it has expired, then s <= expired, and the retry is rejected. The session row itself is deleted
+only when its newest receipt group expires, and `sessions_floor` then rises above that group's last
+commit_ts. The client's `born_at` was reached before it proposed anything, so it is at most that
+commit_ts and below the floor: the retry is rejected. This holds however attempts are lost,
+duplicated, delayed or reordered. Such a rejection says only that the window has passed; it never
+claims that nothing was written.
 
-Why a new client is never locked out. The floor rises to c + 1 only when a commit after c exists, so
-a client that asks for the current commit_ts when it is made is at or above the floor. Until there
-is such a commit the old group is kept.
+A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a
+client that fetches the current commit_ts when it starts is at or above the floor. Until such a
+commit exists, the old group is kept.
 
-Why the store stays bounded. The rows of receipts of a group are listed in the group's own row,
-which is deleted with them when older than RECEIPT_WINDOW_US of committed_at, some groups each time
-one is added.
+Storage is bounded. Each group's row lists its receipt rows, and all are deleted once they are older
+than RECEIPT_WINDOW_US in commit time. Every log entry deletes a few expired groups.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse_server.core import codec, limits
-from statehouse_server.core.codec import Receipts, Session
+from statehouse_server.core.codec import Receipt, Receipts, Session
 from statehouse_server.core.errors import InvariantViolation, Reason
 from statehouse_server.core.keys import Table, number_of, receipts_key, u64
-from statehouse_server.core.model import Committed, Rejected
-
-if TYPE_CHECKING:
-    from statehouse_server.core.codec import Receipt
-    from statehouse_server.core.model import Answer, Submission, Transaction
-    from statehouse_server.core.view import Delete, Put, View
+from statehouse_server.core.model import Answer, Committed, Rejected, Submission, Transaction
+from statehouse_server.core.view import Delete, Put, View
 
 
 class Sessions:
-    """The sessions and receipts as of the last transaction of an apply."""
+    """The sessions and receipts as of the last applied transaction."""
 
     def __init__(self, view: View) -> None:
         head = view.head()
@@ -54,11 +47,10 @@ class Sessions:
         self.receipts_from = head.receipts_from
         self._sessions: dict[bytes, Session | None] = {}
         self._changed: set[bytes] = set()
-        self._made: dict[bytes, Receipts] = {}
+        self._new: dict[bytes, Receipts] = {}
         """The receipts of the current group, by client."""
         self._rows: dict[bytes, dict[int, bytes | None]] = {}
-        """Rows of receipts from earlier groups of this apply, by client and highest sequence; None:
-        deleted."""
+        """Receipt rows changed in this batch, by client and highest sequence; None if deleted."""
         self._groups: dict[int, bytes | None] = {}
         self._stored_groups_end = False
 
@@ -67,7 +59,7 @@ class Sessions:
     def find_receipt(
         self, submission: Submission, transaction: Transaction
     ) -> Receipt | Rejected | None:
-        """Returns the receipt of an op id, or refuses one that is too old; None: it is new."""
+        """Returns the receipt of an op id, a rejection if it is too old, or None if it is new."""
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._session(client_id)
         if session is None:
@@ -84,20 +76,20 @@ class Sessions:
     def remember(
         self, submission: Submission, transaction: Transaction, answer: Answer, index: int
     ) -> None:
-        """Stores the first answer to an op id that `find_receipt` found to be new."""
+        """Stores the result of an op id that `find_receipt` found to be new."""
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._sessions[client_id]
         if session is None:
             session = self._sessions[client_id] = Session(0, 0, 0, 0)
-        made = self._made.get(client_id)
-        if made is None:
-            made = self._made[client_id] = Receipts({}, {})
+        receipts = self._new.get(client_id)
+        if receipts is None:
+            receipts = self._new[client_id] = Receipts({}, {})
             self._changed.add(client_id)
             session.last_index = index
         if isinstance(answer, Committed):
-            made.committed[sequence] = answer.commit_ts
+            receipts.committed[sequence] = answer.commit_ts
         else:
-            made.refused[sequence] = codec.fingerprint(submission.transaction), answer
+            receipts.rejected[sequence] = codec.fingerprint(submission.transaction), answer
         if sequence > session.highest:
             session.highest = sequence
         if submission.acknowledged_through > session.acknowledged:
@@ -107,19 +99,19 @@ class Sessions:
 
     def end_group(self, index: int, committed_at_us: int, commit_ts: int) -> None:
         """Builds the rows of the group's receipts, and the row by which they expire."""
-        if not self._made:
+        if not self._new:
             return
         clients = {}
-        for client_id, made in self._made.items():
-            highest = clients[client_id] = max([*made.committed, *made.refused])
-            self._rows_of(client_id)[highest] = codec.encode_receipts(made)
+        for client_id, receipts in self._new.items():
+            highest = clients[client_id] = max([*receipts.committed, *receipts.rejected])
+            self._rows_of(client_id)[highest] = codec.encode_receipts(receipts)
         self._groups[index] = codec.encode_receipt_group((committed_at_us, commit_ts), clients)
-        self._made = {}
+        self._new = {}
 
     def expire(self, committed_at_us: int, commit_ts: int, groups: int) -> None:
-        """Deletes up to `groups` groups of receipts that are older than the window.
+        """Deletes up to `groups` receipt groups that are older than the window.
 
-        committed_at_us: the time of the next group. commit_ts: the last one before it.
+        `committed_at_us` is the time of the next group, `commit_ts` the last commit before it.
         """
         oldest_us = committed_at_us - limits.RECEIPT_WINDOW_US
         for _ in range(groups):
@@ -136,9 +128,9 @@ class Sessions:
             self.receipts_from = index + 1
 
     def horizon(self, now_us: int, commit_ts: int) -> tuple[int, bool]:
-        """Returns the time before which no event has a receipt, and whether it is to rise soon.
+        """Returns the time before which no event has a receipt, and whether it will rise soon.
 
-        commit_ts: the last one.
+        `commit_ts` is the last commit.
         """
         group = self._oldest_group()
         oldest_us = now_us - limits.RECEIPT_WINDOW_US
@@ -167,9 +159,9 @@ class Sessions:
             if row is not None:
                 return number_of(row[0]), row[1]
             self._stored_groups_end = True
-        for index, made in self._groups.items():
-            if made is not None:
-                return index, made
+        for index, new_row in self._groups.items():
+            if new_row is not None:
+                return index, new_row
         return None
 
     # -- Rows
@@ -187,8 +179,8 @@ class Sessions:
 
     def _receipt(self, client_id: bytes, sequence: int) -> Receipt | None:
         """Searches the new receipts, then the stored ones."""
-        made = self._made.get(client_id)
-        receipt = None if made is None else made.get(sequence)
+        receipts = self._new.get(client_id)
+        receipt = None if receipts is None else receipts.get(sequence)
         if receipt is not None:
             return receipt
         for highest, row in self._rows.get(client_id, {}).items():
@@ -200,18 +192,18 @@ class Sessions:
 
     def _stored_receipt(self, client_id: bytes, sequence: int) -> Receipt | None:
         changed = self._rows.get(client_id, {})
-        least = sequence
+        start = sequence
         while True:
-            row = self._view.first(Table.RECEIPTS, receipts_key(client_id, least))
+            row = self._view.first(Table.RECEIPTS, receipts_key(client_id, start))
             if row is None or not row[0].startswith(client_id):
                 return None
             highest = number_of(row[0])
-            # Rows that this apply deletes are still stored.
+            # Rows deleted in this batch are still in the store.
             if highest not in changed:
                 receipt = codec.decode_receipts(row[1]).get(sequence)
                 if receipt is not None:
                     return receipt
-            least = highest + 1
+            start = highest + 1
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
         """Adds the changed rows."""
@@ -238,6 +230,6 @@ class Sessions:
 def _too_old(sequence: int) -> Rejected:
     return Rejected(
         Reason.OP_ID_EXPIRED.value,
-        f"the receipt of sequence {sequence} is no longer kept, so nobody knows whether it "
-        "was committed; read the state, and use a new client id if it was not",
+        f"the receipt of sequence {sequence} is no longer kept, so it is unknown whether it was "
+        "committed; read the state, and use a new client id if it was not",
     )

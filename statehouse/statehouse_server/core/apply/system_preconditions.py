@@ -1,12 +1,12 @@
-"""Says why a mark may not be set now."""
+"""Checks the system records of a transaction against the current state."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse_server.core import limits, system_records
+from statehouse_server.core.apply.agents import Agents
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.preconditions import future, holder_of, invalid, lease_lost
-from statehouse_server.core.apply.retention.pins import merged_agent, points_of
+from statehouse_server.core.apply.retention.pins import Pins, merged_agent, points_of
 from statehouse_server.core.codec import record_value
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.feature_levels import (
@@ -15,7 +15,7 @@ from statehouse_server.core.feature_levels import (
     OWN_COMMIT_LEVEL,
 )
 from statehouse_server.core.keys import agent_key, escaped, last_name, terminated
-from statehouse_server.core.model import Kind, Rejected
+from statehouse_server.core.model import Kind, Operation, Rejected, Transaction
 from statehouse_server.core.system_records import (
     OWN_COMMIT,
     PREFIX,
@@ -32,91 +32,95 @@ from statehouse_server.core.system_records import (
 )
 from statehouse_server.core.system_records.access import AccessRecord, Role, User
 
-if TYPE_CHECKING:
-    from statehouse_server.core.apply.agents import Agents
-    from statehouse_server.core.apply.commits import Commits
-    from statehouse_server.core.model import Operation, Transaction
-
 _NAMED_MAX = 5
-"""Users that a refusal names."""
+"""Maximum number of users named in an error message."""
 
 
-def check_system_records(transaction: Transaction, commits: Commits) -> Rejected | None:
-    """Refuses marks that may not be set now; None: all may."""
+def check_system_records(transaction: Transaction, commits: Commits, pins: Pins) -> Rejected | None:
+    """Returns the rejection of the first system record that is not allowed, or None."""
     last, agents = commits.commit_ts, commits.agents
     exists: dict[tuple[str, str, str], bool] = {}
     for operation in transaction.operations:
         if not is_system_record(operation.agent_id, operation.key):
             continue
         name = (operation.namespace, operation.agent_id, operation.key)
-        mark = decode_system_record(*name[1:], operation.kind, operation.value)
-        refused = None
-        if isinstance(mark, Fork):
-            refused = _fork_refusal(operation, mark, commits)
-        elif isinstance(mark, Cursor):
-            if mark.through > last:
-                refused = future(f"cursor {mark.name!r} is set to commit_ts {mark.through}", last)
-        elif isinstance(mark, Removal):
-            if agents.facts(agent_key(operation.namespace, operation.agent_id)) is None:
-                refused = _nobody(operation, "remove")
-        elif isinstance(mark, Erasure):
-            if agents.life(agent_key(operation.namespace, operation.agent_id)) is None:
-                refused = _nobody(operation, "erase anything of")
-            elif mark.before > last:
-                refused = future(f"the erasure ends before commit_ts {mark.before}", last)
-        elif isinstance(mark, Rule):
-            refused = _rule_refusal(mark, commits)
-        elif isinstance(mark, AccessRecord):
-            refused = _access_refusal(mark, commits)
-        elif isinstance(mark, Lease):
-            refused = _lease_refusal(operation, mark, exists.get(name), commits)
-        elif mark.commit_ts > last and not (
-            mark.commit_ts == OWN_COMMIT and commits.level >= OWN_COMMIT_LEVEL
+        system_record = decode_system_record(*name[1:], operation.kind, operation.value)
+        rejected = None
+        if isinstance(system_record, Fork):
+            rejected = _check_fork(operation, system_record, commits)
+        elif isinstance(system_record, Cursor):
+            if system_record.through > last:
+                rejected = future(
+                    f"cursor {system_record.name!r} is set to commit_ts {system_record.through}",
+                    last,
+                )
+        elif isinstance(system_record, Removal):
+            if agents.current(agent_key(operation.namespace, operation.agent_id)) is None:
+                rejected = _agent_not_found(operation, "remove")
+        elif isinstance(system_record, Erasure):
+            if agents.last_generation(agent_key(operation.namespace, operation.agent_id)) is None:
+                rejected = _agent_not_found(operation, "erase")
+            elif system_record.before > last:
+                rejected = future(f"the erasure ends before commit_ts {system_record.before}", last)
+        elif isinstance(system_record, Rule):
+            rejected = _check_rule(system_record, commits)
+        elif isinstance(system_record, AccessRecord):
+            rejected = _check_access(system_record, commits)
+        elif isinstance(system_record, Lease):
+            rejected = _check_lease(operation, system_record, exists.get(name), commits)
+        elif system_record.commit_ts > last and not (
+            system_record.commit_ts == OWN_COMMIT and commits.level >= OWN_COMMIT_LEVEL
         ):
-            what = f"label {mark.name!r} of agent {operation.agent_id!r} names commit_ts"
-            refused = future(f"{what} {mark.commit_ts}", last)
-        elif mark.commit_ts and not _is_begun(operation, transaction, agents):
-            # Release 0.1.0 took such labels.
-            refused = _unknown_agent(operation, mark) if commits.level >= 2 else None
-        elif mark.commit_ts == 0 and not exists.get(name, _is_there(operation, commits)):
-            refused = _no_label(operation, mark)
-        if refused is None and isinstance(mark, Fork | Label):
-            refused = _trimmed_refusal(operation, mark, commits)
-        if refused is not None:
-            return refused
+            description = (
+                f"label {system_record.name!r} of agent {operation.agent_id!r} points to commit_ts"
+            )
+            rejected = future(f"{description} {system_record.commit_ts}", last)
+        elif system_record.commit_ts and not _agent_exists(operation, transaction, agents):
+            rejected = _unknown_agent(operation, system_record)
+        elif system_record.commit_ts == 0 and not exists.get(name, _exists(operation, commits)):
+            rejected = _no_label(operation, system_record)
+        if rejected is None and isinstance(system_record, Fork | Label):
+            rejected = _check_retained(operation, system_record, commits, pins)
+        if rejected is not None:
+            return rejected
         exists[name] = operation.kind != Kind.TOMBSTONE
     return None
 
 
-def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Rejected | None:
+def _check_fork(operation: Operation, fork: Fork, commits: Commits) -> Rejected | None:
     last, agents = commits.commit_ts, commits.agents
     namespace, agent_id = operation.namespace, operation.agent_id
-    if agents.facts(agent_key(namespace, agent_id)) is not None:
+    if agents.current(agent_key(namespace, agent_id)) is not None:
         return Rejected(
             Reason.AGENT_EXISTS.value,
-            f"agent {agent_id!r} of namespace {namespace!r} exists, so it cannot begin as "
-            f"a fork of {fork.parent_id!r}; give the fork another name, or remove that agent",
+            f"agent {agent_id!r} of namespace {namespace!r} already exists, so it cannot be "
+            f"created as a fork of {fork.parent_id!r}; give the fork another name, or remove that "
+            "agent",
         )
     if fork.commit_ts > last:
-        what = f"the fork {agent_id!r} of agent {fork.parent_id!r} begins at commit_ts"
-        return future(f"{what} {fork.commit_ts}", last)
+        description = f"the fork {agent_id!r} of agent {fork.parent_id!r} begins at commit_ts"
+        return future(f"{description} {fork.commit_ts}", last)
     parent = agent_key(namespace, fork.parent_id)
-    life = agents.generation_at(parent, fork.commit_ts)
-    if life is None:
-        return _no_agent(namespace, fork, "did not exist then; check its name and namespace")
-    ancestry = agents.ancestors(parent, life)
+    generation = agents.generation_at(parent, fork.commit_ts)
+    if generation is None:
+        return _invalid_fork_point(
+            namespace, fork, "did not exist then; check its name and namespace"
+        )
+    ancestry = agents.ancestors(parent, generation)
     if ancestry:
-        # A fork begins where an ancestor had been written to, so all began with the first of them.
+        # A fork point always follows the root ancestor's first write, so check against that.
         first, point, _ = ancestry[-1]
-        life = agents.generation_at(first, point) or life
-    if life.first_commit_ts > fork.commit_ts:
-        return _no_agent(
-            namespace, fork, f"begins at commit_ts {life.first_commit_ts}; fork it there or later"
+        generation = agents.generation_at(first, point) or generation
+    if generation.first_commit_ts > fork.commit_ts:
+        return _invalid_fork_point(
+            namespace,
+            fork,
+            f"was created at commit_ts {generation.first_commit_ts}; fork it there or later",
         )
     reused_at = max([ancestor.since for ancestor in ancestry], default=0)
     if reused_at > fork.commit_ts and commits.level >= GENERATION_LEVEL:
         # At that point the ancestor's name belonged to another agent, which the fork must not see.
-        return _no_agent(
+        return _invalid_fork_point(
             namespace,
             fork,
             f"descends from a name that was reused after commit_ts {reused_at}; fork it there or "
@@ -125,25 +129,25 @@ def _fork_refusal(operation: Operation, fork: Fork, commits: Commits) -> Rejecte
     if len(ancestry) >= limits.FORK_DEPTH_MAX:
         return Rejected(
             Reason.TOO_LARGE.value,
-            f"agent {fork.parent_id!r} is a fork of forks, {len(ancestry)} deep, and "
-            f"fork_depth_max = {limits.FORK_DEPTH_MAX}; fork one of its ancestors, or copy it",
+            f"agent {fork.parent_id!r} is already {len(ancestry)} forks deep, and fork_depth_max "
+            f"= {limits.FORK_DEPTH_MAX}; fork one of its ancestors, or copy it",
         )
     return None
 
 
-def _is_begun(label: Operation, transaction: Transaction, agents: Agents) -> bool:
-    """Whether the agent of a label was written to, by this transaction at the latest."""
+def _agent_exists(label: Operation, transaction: Transaction, agents: Agents) -> bool:
+    """Whether the label's agent exists or is created by this transaction."""
     names = label.namespace, label.agent_id
-    return agents.facts(agent_key(*names)) is not None or any(
-        (one.namespace, one.agent_id) == names and one.key[:1] != PREFIX
-        for one in transaction.operations
+    return agents.current(agent_key(*names)) is not None or any(
+        (operation.namespace, operation.agent_id) == names and operation.key[:1] != PREFIX
+        for operation in transaction.operations
     )
 
 
-def _lease_refusal(
+def _check_lease(
     operation: Operation, lease: Lease, exists: bool | None, commits: Commits
 ) -> Rejected | None:
-    """exists: as earlier operations of the transaction left it; None: they did not touch it."""
+    """`exists` is the lease's state after earlier operations of the transaction, or None."""
     holder = holder_of(operation.namespace, operation.agent_id, operation.key, commits)
     if exists is None:
         exists = bool(holder)
@@ -151,57 +155,62 @@ def _lease_refusal(
         return None if exists else lease_lost(operation, commits)
     if not exists:
         return None
-    what = f"the {system_records.display_name(operation.agent_id, operation.key)}"
+    description = f"the {system_records.display_name(operation.agent_id, operation.key)}"
     return Rejected(
         Reason.LEASE_HELD.value,
-        f"{what} of agent {operation.agent_id!r} is held by {holder or 'this transaction'}; wait "
-        "until it ends",
+        f"{description} of agent {operation.agent_id!r} is held by "
+        f"{holder or 'this transaction'}; wait until it is released or expires",
     )
 
 
-def _rule_refusal(rule: Rule, commits: Commits) -> Rejected | None:
+def _check_rule(rule: Rule, commits: Commits) -> Rejected | None:
     if rule.deleted or commits.rules < limits.RETENTION_RULES_MAX:
         return None
     return Rejected(
         Reason.TOO_LARGE.value,
-        f"there are {commits.rules} rules of retention, and retention_rules_max = "
-        f"{limits.RETENTION_RULES_MAX}; delete some, or let one be for more agents",
+        f"there are {commits.rules} retention rules, and retention_rules_max = "
+        f"{limits.RETENTION_RULES_MAX}; delete or combine some",
     )
 
 
-def access_after(mark: AccessRecord, commits: Commits) -> tuple[int, int, int]:
-    """What `Head.access` is once the next commit has set a user or a role."""
-    _, admins, lasting = commits.access
-    if isinstance(mark, User):
-        before = _stored_user(mark.name, commits)
-        admins += mark.is_admin - before.is_admin
-        lasting += mark.is_lasting_admin - before.is_lasting_admin
-    return commits.commit_ts + 1, admins, lasting
+def access_after(system_record: AccessRecord, commits: Commits) -> tuple[int, int, int]:
+    """Returns `Head.access` as it will be once this record is committed."""
+    _, admins, permanent = commits.access
+    if isinstance(system_record, User):
+        before = _stored_user(system_record.name, commits)
+        admins += system_record.is_admin - before.is_admin
+        permanent += system_record.is_permanent_admin - before.is_permanent_admin
+    return commits.commit_ts + 1, admins, permanent
 
 
-def _access_refusal(mark: AccessRecord, commits: Commits) -> Rejected | None:
-    """Refuses unknown roles, and what would lock everybody out."""
-    _, admins, lasting = access_after(mark, commits)
+def _check_access(system_record: AccessRecord, commits: Commits) -> Rejected | None:
+    """Rejects unknown roles, and changes that would leave the cluster without an admin."""
+    _, admins, permanent = access_after(system_record, commits)
     if not admins and not commits.access[1]:
-        return invalid(
-            f"there is no admin yet, who could change it later; first make one: give a user the "
-            f"role {access.ADMIN!r}"
-        )
+        return invalid(f"there is no admin yet; first give a user the role {access.ADMIN!r}")
     if not admins:
-        return invalid("the last admin cannot go; first make another user an admin")
-    if commits.access[2] and not lasting:
+        return invalid("the last admin cannot be removed; first make another user an admin")
+    if commits.access[2] and not permanent:
         return invalid(
-            "no admin would be left with a token that lasts; first make one without an end, for "
-            "this admin or another one"
+            "no admin would be left with a non-expiring token; first create one for this or "
+            "another admin"
         )
-    for role in mark.roles if isinstance(mark, User) else ():
-        if role not in access.BUILT_IN and not _is_there(access.operation_of(Role(role)), commits):
-            return invalid(f"there is no role {role!r} to give to anybody; make it first")
-    if isinstance(mark, Role) and mark.deleted and commits.level >= KEPT_ROLE_LEVEL:
-        users = _users_with(mark.name, commits)
+    for role in system_record.roles if isinstance(system_record, User) else ():
+        if role not in access.BUILT_IN and not _exists(access.operation_of(Role(role)), commits):
+            return invalid(f"there is no role {role!r}; create it first")
+    if (
+        isinstance(system_record, Role)
+        and system_record.deleted
+        and commits.level >= KEPT_ROLE_LEVEL
+    ):
+        users = _users_with(system_record.name, commits)
         if users:
-            whose = ", ".join(users[:_NAMED_MAX]) + (" and others" if users[_NAMED_MAX:] else "")
-            return invalid(f"role {mark.name!r} is that of {whose}; give them others first")
+            assignees = ", ".join(users[:_NAMED_MAX]) + (
+                " and others" if users[_NAMED_MAX:] else ""
+            )
+            return invalid(
+                f"role {system_record.name!r} is assigned to {assignees}; unassign it first"
+            )
     return None
 
 
@@ -213,35 +222,39 @@ def _users_with(role: str, commits: Commits) -> list[str]:
 
 
 def _stored_user(name: str, commits: Commits) -> User:
-    """A user as it is; one without roles if there is none."""
+    """Returns the stored user, or a user without roles if there is none."""
     agent = agent_key(access.NAMESPACE, access.AGENT)
     key = agent + terminated(access.USERS + name)
     latest = commits.latest_of(agent, key)
     if latest is None or latest[2] == Kind.TOMBSTONE:
         return User(name)
     value = record_value(commits.records.row(key, latest[1], latest[0]))
-    mark = access.decode_system_record(access.USERS + name, latest[2], value)
-    return mark if isinstance(mark, User) else User(name)
+    system_record = access.decode_system_record(access.USERS + name, latest[2], value)
+    return system_record if isinstance(system_record, User) else User(name)
 
 
-def _trimmed_refusal(operation: Operation, mark: Fork | Label, commits: Commits) -> Rejected | None:
-    """Refuses to name a point whose state is no longer complete."""
-    if not mark.commit_ts or (isinstance(mark, Label) and merged_agent(mark.name) is not None):
+def _check_retained(
+    operation: Operation, system_record: Fork | Label, commits: Commits, pins: Pins
+) -> Rejected | None:
+    """Rejects a label or fork at a point whose state was trimmed."""
+    if not system_record.commit_ts or (
+        isinstance(system_record, Label) and merged_agent(system_record.name) is not None
+    ):
         return None
     agent = agent_key(operation.namespace, operation.agent_id)
-    earliest = commits.pins.first_whole(points_of(commits.agents, agent, mark, commits.level))
+    earliest = pins.first_complete(points_of(commits.agents, agent, system_record, commits.level))
     if not earliest:
         return None
-    agent_id = mark.parent_id if isinstance(mark, Fork) else operation.agent_id
+    agent_id = system_record.parent_id if isinstance(system_record, Fork) else operation.agent_id
     return Rejected(
         Reason.TRIMMED.value,
-        f"the state of agent {agent_id!r} at commit_ts {mark.commit_ts} is no longer kept; name "
-        f"commit_ts {earliest} or a later one",
+        f"the state of agent {agent_id!r} at commit_ts {system_record.commit_ts} is no longer "
+        f"kept; use commit_ts {earliest} or later",
         earliest=earliest,
     )
 
 
-def _is_there(operation: Operation, commits: Commits) -> bool:
+def _exists(operation: Operation, commits: Commits) -> bool:
     agent = agent_key(operation.namespace, operation.agent_id)
     latest = commits.latest_of(agent, agent + terminated(operation.key))
     return latest is not None and latest[2] != Kind.TOMBSTONE
@@ -255,7 +268,7 @@ def _no_label(operation: Operation, label: Label) -> Rejected:
     )
 
 
-def _nobody(operation: Operation, purpose: str) -> Rejected:
+def _agent_not_found(operation: Operation, purpose: str) -> Rejected:
     return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"namespace {operation.namespace!r} has no agent {operation.agent_id!r} to {purpose}; "
@@ -267,13 +280,13 @@ def _unknown_agent(operation: Operation, label: Label) -> Rejected:
     return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"agent {operation.agent_id!r} of namespace {operation.namespace!r} was never written to, "
-        f"so it has no point to call {label.name!r}; check its name and namespace",
+        f"so it cannot have the label {label.name!r}; check its name and namespace",
     )
 
 
-def _no_agent(namespace: str, fork: Fork, what: str) -> Rejected:
+def _invalid_fork_point(namespace: str, fork: Fork, description: str) -> Rejected:
     return Rejected(
         Reason.AGENT_NOT_FOUND.value,
         f"agent {fork.parent_id!r} of namespace {namespace!r} cannot be forked at commit_ts "
-        f"{fork.commit_ts}: it {what}",
+        f"{fork.commit_ts}: it {description}",
     )

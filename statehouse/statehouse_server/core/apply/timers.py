@@ -1,19 +1,17 @@
-"""Keeps what ends by itself: values with a ttl, and leases that nobody renews.
+"""Tracks the TTLs of values and leases.
 
-Nothing ends by a clock alone. The leader asks for an end by a command, and `apply` grants it only
-while the reason holds: the value is still the one that was to expire, and the entry's own time is
-past that; the lease was not renewed since.
+Nothing expires by a local clock alone. The leader proposes an expiration, and `apply` checks it: a
+value must be unchanged and the log entry's timestamp past its TTL; a lease must not have been
+renewed since.
 """
 
 from __future__ import annotations
 
 from struct import Struct as Packed
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from statehouse_server.core.keys import Table, u64
-
-if TYPE_CHECKING:
-    from statehouse_server.core.view import Delete, LeaseChange, Put, View
+from statehouse_server.core.view import Delete, LeaseChange, Put, View
 
 _LEASE = Packed(">QQ")
 
@@ -40,32 +38,32 @@ def decode_lease(row: bytes) -> LeaseRow:
 
 
 class Timers:
-    """The expiries and leases as of the last transaction of an apply."""
+    """The TTLs and leases as of the last applied transaction."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         self._rows: dict[tuple[Table, bytes], bytes | None] = {}
-        """The changed rows; None: deleted."""
+        """The changed rows; None if deleted."""
 
     def start_expiry(self, key: bytes, due_us: int, commit_ts: int) -> None:
-        """Lets the value that this commit wrote end at `due_us`."""
+        """Schedules the value written by this commit to expire at `due_us`."""
         self._rows[Table.EXPIRIES, expiry_key(due_us, key)] = u64(commit_ts)
 
     def expire(self, key: bytes, due_us: int, time_us: int) -> int | None:
-        """Ends an expiry that is due; returns the commit_ts whose value it was for."""
-        place = Table.EXPIRIES, expiry_key(due_us, key)
-        row = self._row(*place)
+        """Removes a TTL that is due; returns the commit_ts of the write that set it."""
+        row_key = Table.EXPIRIES, expiry_key(due_us, key)
+        row = self._row(*row_key)
         if row is None or time_us < due_us:
             return None
-        self._rows[place] = None
+        self._rows[row_key] = None
         return int.from_bytes(row, "big")
 
     def renew_lease(self, key: bytes, index: int, ttl_us: int) -> None:
-        """Begins a lease, or lets it last for another ttl."""
+        """Starts or renews a lease."""
         self._rows[Table.LEASES, key] = encode_lease(index, ttl_us)
 
     def lease(self, key: bytes) -> LeaseRow | None:
-        """Returns when a lease was last renewed; None: nobody holds it."""
+        """Returns the last renewal of a lease; None if it is not held."""
         row = self._row(Table.LEASES, key)
         return None if row is None else decode_lease(row)
 
@@ -85,5 +83,5 @@ class Timers:
         return leases
 
     def _row(self, table: Table, key: bytes) -> bytes | None:
-        place = table, key
-        return self._rows[place] if place in self._rows else self._view.get(table, key)
+        row_key = table, key
+        return self._rows[row_key] if row_key in self._rows else self._view.get(table, key)

@@ -1,21 +1,21 @@
-"""Defines users with their tokens, roles with what they may do, and revoked certificates.
+"""The system records for authentication and RBAC: users, roles and certificate revocations.
 
-They are marks of one agent in a namespace, neither of which a client can name:
+They are the keys of one reserved agent in a reserved namespace:
 
-    user/NAME   roles, and the digests of tokens    value: [roles, [token, ...]]
-    role/NAME   grants                              value: [grant, ...]
-                with a quota                        value: {"grants": [...], "quota": {...}}
-    ban/SERIAL  the certificate of this number      value: null
-    ban/OWNER   those that began earlier            value: seconds since 1970
+user/NAME   roles and token digests          [roles, [token, ...]]
+role/NAME   grants                           [grant, ...]
+            grants and a quota               {"grants": [...], "quota": {...}}
+ban/SERIAL  revokes one certificate          null
+ban/OWNER   revokes earlier certificates     Unix time in seconds
 
-There are rules of access as soon as there is a first admin. From then on there is always one.
+Access control starts with the first admin. From then on there is always at least one.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -23,17 +23,11 @@ from msgspec.structs import astuple
 
 from statehouse_server.core.model import Kind, Operation
 
-if TYPE_CHECKING:
-    from typing import Any, Final
-
 NAMESPACE: Final = "\x00access"
 AGENT: Final = "\x00access"
 USERS: Final = "user/"
-"""Starts the key of a user."""
 ROLES: Final = "role/"
-"""Starts the key of a role."""
 REVOCATIONS: Final = "ban/"
-"""Starts the key of a ban."""
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -43,7 +37,7 @@ ADMIN: Final = "admin"
 VERBS: Final = (READ, WRITE, ERASE, OPERATE, ADMIN)
 
 _PARTS_MAX: Final = 256
-"""Roles and tokens of a user, grants of a role."""
+"""Maximum number of roles or tokens of a user, and of grants of a role."""
 _QUOTA_MAX: Final = 10**12
 _SECOND_MAX: Final = 10**11
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
@@ -54,17 +48,17 @@ _is_digest = re.compile(r"[0-9a-f]{64}").fullmatch
 
 
 class Token(Struct, frozen=True, array_like=True, gc=False):
-    """A secret that proves who somebody is, as far as the cluster knows it."""
+    """A bearer token. The cluster stores only its digest."""
 
     token_id: str
     digest: str
-    """The SHA-256 of the secret, in hexadecimal digits."""
+    """The SHA-256 of the secret, in hex."""
     ends_at_us: int = 0
-    """0: it lasts."""
+    """0 if it never expires."""
 
 
 class User(Struct, frozen=True, gc=False):
-    """Somebody who may do what the roles say."""
+    """A user with roles and tokens."""
 
     name: str
     roles: tuple[str, ...] = ()
@@ -76,24 +70,24 @@ class User(Struct, frozen=True, gc=False):
         return ADMIN in self.roles
 
     @property
-    def is_lasting_admin(self) -> bool:
-        """Whether an admin has a token that does not end by itself."""
+    def is_permanent_admin(self) -> bool:
+        """Whether this is an admin with a token that never expires."""
         return self.is_admin and any(not token.ends_at_us for token in self.tokens)
 
 
 class Grant(Struct, frozen=True, array_like=True, gc=False):
-    """What may be done with some agents of a namespace."""
+    """Permissions on some agents of a namespace."""
 
     verbs: tuple[str, ...]
     namespace: str = ""
-    """Empty: all there are, and what belongs to none."""
+    """Empty for all namespaces and for cluster-wide operations."""
     agents: str = ""
-    """How their names begin."""
+    """An agent name prefix."""
     exact: bool = False
-    """Only the agent of this very name."""
+    """Match `agents` as a full name instead of a prefix."""
 
     def covers(self, verb: str, namespace: str, agents: str, *, exact: bool = True) -> bool:
-        """Whether it allows this with an agent, or (not exact) with all that have this prefix."""
+        """Whether it allows `verb` on an agent, or unless `exact` on all agents with a prefix."""
         if verb not in self.verbs:
             return False
         if not self.namespace:
@@ -104,13 +98,13 @@ class Grant(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Quota(Struct, frozen=True, gc=False, omit_defaults=True):
-    """How much one user may ask of a node; 0: as much as others leave."""
+    """Per-user rate limits on each node; 0 means unlimited."""
 
     commits_per_s: int = 0
     reads_per_s: int = 0
-    """All calls that are no commits."""
+    """Counts all calls other than commits."""
     bytes_per_s: int = 0
-    """Of transactions, and as many of answers."""
+    """Applies to transactions and, separately, to responses."""
     followers: int = 0
 
 
@@ -118,7 +112,7 @@ NO_QUOTA: Final = Quota()
 
 
 class Role(Struct, frozen=True, gc=False):
-    """A named list of grants, and how much its users may ask for."""
+    """A named list of grants, with a quota for each of its users."""
 
     name: str
     grants: tuple[Grant, ...] = ()
@@ -134,27 +128,27 @@ class _RoleWithQuota(Struct, frozen=True, gc=False):
 
 
 class Revocation(Struct, frozen=True, gc=False):
-    """A certificate that counts no more, or those of somebody from before a moment."""
+    """Revokes one certificate, or all certificates of an owner from before a given time."""
 
     serial: str = ""
-    """Its number in hexadecimal digits, without zeros before."""
+    """The serial number in hex, without leading zeros."""
     deleted: bool = False
     owner: str = ""
-    """Instead: whose certificates end, as user/NAME or node/NAME."""
+    """Instead of `serial`: user/NAME or node/NAME."""
     began_before_s: int = 0
-    """Those that are valid from before this second since 1970."""
+    """Revokes the owner's certificates whose validity starts before this Unix time."""
 
 
 AccessRecord = User | Role | Revocation
 
 
 class Access(Struct, frozen=True, gc=False):
-    """Who may do what at one point."""
+    """The users, roles and revocations at one commit."""
 
     changed_at: int = 0
-    """The commit_ts of the last change; 0: there are no rules, and nobody is asked."""
-    marks: Mapping[str, AccessRecord] = {}
-    """By key; all but the roles that are built in. One that did not change is the same object."""
+    """The commit_ts of the last change; 0 if access control is off."""
+    records: Mapping[str, AccessRecord] = {}
+    """By key, without the built-in roles. Unchanged records keep their identity."""
 
 
 BUILT_IN: Final[Mapping[str, tuple[Grant, ...]]] = {
@@ -171,16 +165,26 @@ _decode_role = msgspec.json.Decoder(tuple[Grant, ...] | _RoleWithQuota).decode
 _decode_second = msgspec.json.Decoder(int).decode
 
 
-def operation_of(mark: AccessRecord) -> Operation:
-    """Returns the operation that stores a user, a role or a ban."""
-    if isinstance(mark, Revocation):
-        value = _encode(mark.began_before_s) if mark.owner else b"null"
-        kind, value = (_TOMBSTONE, b"") if mark.deleted else (_JSON, value)
-        return Operation(NAMESPACE, AGENT, REVOCATIONS + (mark.owner or mark.serial), kind, value)
-    key = (USERS if isinstance(mark, User) else ROLES) + mark.name
-    if mark.deleted:
+def operation_of(system_record: AccessRecord) -> Operation:
+    """Returns the operation that stores a user, role or revocation."""
+    if isinstance(system_record, Revocation):
+        value = _encode(system_record.began_before_s) if system_record.owner else b"null"
+        kind, value = (_TOMBSTONE, b"") if system_record.deleted else (_JSON, value)
+        return Operation(
+            NAMESPACE,
+            AGENT,
+            REVOCATIONS + (system_record.owner or system_record.serial),
+            kind,
+            value,
+        )
+    key = (USERS if isinstance(system_record, User) else ROLES) + system_record.name
+    if system_record.deleted:
         return Operation(NAMESPACE, AGENT, key, _TOMBSTONE, b"")
-    value = _encode((mark.roles, mark.tokens) if isinstance(mark, User) else _parts_of(mark))
+    value = _encode(
+        (system_record.roles, system_record.tokens)
+        if isinstance(system_record, User)
+        else _parts_of(system_record)
+    )
     return Operation(NAMESPACE, AGENT, key, _JSON, value)
 
 
@@ -189,27 +193,24 @@ def _parts_of(role: Role) -> Any:
 
 
 def has_quota_or_owner(operation: Operation) -> bool:
-    """Whether it sets what came after users and roles: a quota, or a ban of earlier certificates.
-
-    The operation must be that of a user, a role or a ban.
-    """
+    """Whether an access operation sets a quota or revokes an owner's certificates."""
     if operation.key.startswith(ROLES):
         return operation.value.startswith(b"{")
     return operation.key.startswith(REVOCATIONS) and "/" in operation.key[len(REVOCATIONS) :]
 
 
 def decode_system_record(key: str, kind: int, value: bytes) -> AccessRecord:
-    """Decodes a user, a role or a ban; ValueError if it is none."""
+    """Decodes a user, role or revocation. Raises ValueError if it is invalid."""
     if key.startswith(REVOCATIONS):
-        return _ban_of(key[len(REVOCATIONS) :], kind, value)
-    is_user, name, what = key.startswith(USERS), key[len(USERS) :], key.replace("/", " ", 1)
+        return _decode_revocation(key[len(REVOCATIONS) :], kind, value)
+    is_user, name, subject = key.startswith(USERS), key[len(USERS) :], key.replace("/", " ", 1)
     if not (is_user or key.startswith(ROLES)) or not _is_name(name):
         raise ValueError(
-            f"{what!r:.80} has no valid name; use up to 63 letters, digits, dots, dashes, "
+            f"{subject!r:.80} has no valid name; use up to 63 letters, digits, dots, dashes, "
             "underscores"
         )
     if not is_user and name in BUILT_IN:
-        raise ValueError(f"the {what} is built in; give yours another name")
+        raise ValueError(f"the {subject} is built in; choose another name")
     if kind == _TOMBSTONE:
         return User(name, deleted=True) if is_user else Role(name, deleted=True)
     decode: Any = _decode_user if is_user else _decode_role
@@ -218,27 +219,27 @@ def decode_system_record(key: str, kind: int, value: bytes) -> AccessRecord:
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         parts = None
     if parts is None or _encode(parts) != value:
-        raise ValueError(f"{what} holds something else than its mark")
+        raise ValueError(f"{subject} has a malformed value")
     if is_user:
-        return _checked_user(User(name, *parts), what)
+        return _checked_user(User(name, *parts), subject)
     if isinstance(parts, _RoleWithQuota):
         if parts.quota == NO_QUOTA:
-            raise ValueError(f"{what} has an empty quota")
-        return _checked_role(Role(name, parts.grants, quota=parts.quota), what)
-    return _checked_role(Role(name, parts), what)
+            raise ValueError(f"{subject} has an empty quota")
+        return _checked_role(Role(name, parts.grants, quota=parts.quota), subject)
+    return _checked_role(Role(name, parts), subject)
 
 
-def _ban_of(serial: str, kind: int, value: bytes) -> Revocation:
+def _decode_revocation(serial: str, kind: int, value: bytes) -> Revocation:
     if _is_owner(serial):
-        return _ban_of_earlier(serial, kind, value)
+        return _decode_owner_revocation(serial, kind, value)
     if not _is_serial(serial) or serial.startswith("0"):
-        raise ValueError(f"{serial!r:.80} is no number of a certificate in hexadecimal digits")
+        raise ValueError(f"{serial!r:.80} is not a valid hexadecimal certificate serial number")
     if (kind, value) not in ((_TOMBSTONE, b""), (_JSON, b"null")):
-        raise ValueError(f"the ban of {serial} holds something else than null")
+        raise ValueError(f"the revocation of {serial} must have the value null")
     return Revocation(serial, deleted=kind == _TOMBSTONE)
 
 
-def _ban_of_earlier(owner: str, kind: int, value: bytes) -> Revocation:
+def _decode_owner_revocation(owner: str, kind: int, value: bytes) -> Revocation:
     if (kind, value) == (_TOMBSTONE, b""):
         return Revocation(owner=owner, deleted=True)
     try:
@@ -246,34 +247,34 @@ def _ban_of_earlier(owner: str, kind: int, value: bytes) -> Revocation:
     except (msgspec.MsgspecError, UnicodeError):
         second = 0
     if not 0 < second <= _SECOND_MAX or _encode(second) != value:
-        raise ValueError(f"the ban of earlier certificates of {owner} needs a second since 1970")
+        raise ValueError(f"the revocation of the certificates of {owner} needs a Unix time")
     return Revocation(owner=owner, began_before_s=second)
 
 
-def _checked_user(user: User, what: str) -> User:
+def _checked_user(user: User, subject: str) -> User:
     if max(len(user.roles), len(user.tokens)) > _PARTS_MAX:
-        raise ValueError(f"{what} has more than {_PARTS_MAX} roles or tokens; remove some")
+        raise ValueError(f"{subject} has more than {_PARTS_MAX} roles or tokens; remove some")
     if list(user.roles) != sorted(set(user.roles)):
-        raise ValueError(f"{what}: list each role once, in the order of their names")
+        raise ValueError(f"{subject}: list each role once, sorted by name")
     for token in user.tokens:
         if not (_is_name(token.token_id) and _is_digest(token.digest)) or token.ends_at_us < 0:
-            raise ValueError(f"{what}: token {token.token_id!r:.80} is none")
+            raise ValueError(f"{subject}: token {token.token_id!r:.80} is invalid")
     if len({token.digest for token in user.tokens}) < len(user.tokens):
-        raise ValueError(f"{what} has one token twice")
+        raise ValueError(f"{subject} has a duplicate token")
     return user
 
 
-def _checked_role(role: Role, what: str) -> Role:
+def _checked_role(role: Role, subject: str) -> Role:
     if len(role.grants) > _PARTS_MAX or not (role.grants or role.quota != NO_QUOTA):
-        raise ValueError(f"{what} has {len(role.grants)} grants; give it 1 to {_PARTS_MAX}")
+        raise ValueError(f"{subject} has {len(role.grants)} grants; give it 1 to {_PARTS_MAX}")
     if not all(0 <= number <= _QUOTA_MAX for number in astuple(role.quota)):
-        raise ValueError(f"{what}: the numbers of its quota must lie between 0 and {_QUOTA_MAX}")
+        raise ValueError(f"{subject}: quota values must be between 0 and {_QUOTA_MAX}")
     for grant in role.grants:
         if not grant.verbs or not set(grant.verbs) <= set(VERBS):
-            raise ValueError(f"{what}: grant verbs out of {', '.join(VERBS)}")
+            raise ValueError(f"{subject}: a grant needs one or more verbs from {', '.join(VERBS)}")
         if not grant.namespace and (grant.agents or ADMIN in grant.verbs):
             raise ValueError(
-                f"{what}: a grant for everything names no agents, and only the role admin may "
-                "administer everything"
+                f"{subject}: a grant for all namespaces cannot name agents or allow admin; use "
+                "the built-in role admin"
             )
     return role

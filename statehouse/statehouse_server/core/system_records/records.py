@@ -1,64 +1,54 @@
-"""Defines marks: labels, forks, leases and cursors.
+"""Defines and encodes system records. The protocol calls them marks.
 
-A mark is an ordinary record whose key or agent starts with a control character, which clients
-cannot use in names. So marks have versions and a history like all other records, and a scan that
-starts behind them never meets one:
+A system record is an ordinary record whose key or agent starts with a control character, which
+clients cannot use in names. It has versions and a history like any other record, and it sorts
+before all client keys, so scans skip it. Values are canonical JSON:
 
-    label    of an agent: a name for a point      value: the commit_ts
-    fork     of an agent: where it comes from     value: [parent, commit_ts]
-    erasure  of an agent: values are forgotten    value: [key, prefix, before]
-    removal  of an agent: its life ends here      value: null
-    lease    of an agent: who holds a name, or    value: [holder, ttl_us]
-             the whole agent, for now
-    cursor   of a namespace: how far a named      value: [through, agent followed or "", prefix]
-             reader has come
-    rule     of a namespace: what is kept of      value: [versions, duration_us]
-             agents and keys with a prefix
-    user, role, ban, which are of no namespace    see access.py
+label    a named point in an agent's history   commit_ts
+fork     an agent's parent and fork point      [parent, commit_ts]
+erasure  erases values of an agent             [key, prefix, before]
+removal  ends an agent's generation            null
+lease    a lock on a name, or the whole agent  [holder, ttl_us]
+cursor   a named reader's position             [through, agent or "", prefix]
+rule     retention for agent and key prefixes  [versions, duration_us]
 
-The values are JSON texts in canonical form.
+Cursors and rules belong to a namespace. For users, roles and revocations, see access.py.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct, structs
 
 from statehouse_server.core import limits
 from statehouse_server.core.keys import escaped, terminated
-from statehouse_server.core.model import Action, Kind, Operation
+from statehouse_server.core.model import Action, Kind, Operation, Transaction
 from statehouse_server.core.system_records import access
 from statehouse_server.core.system_records.access import AccessRecord
 
-if TYPE_CHECKING:
-    from typing import Any, Final
-
-    from statehouse_server.core.model import Transaction
-
-
 PREFIX: Final = "\x00"
-"""Starts the keys of labels and forks, and the names of agents that no client can use."""
+"""The first character of system keys and system agents."""
 LABEL: Final = "\x00label\x00"
-"""Starts the key of a label; the label's name follows."""
+"""Key prefix of labels; the label's name follows."""
 FORK: Final = "\x00fork"
-"""The key of a fork's mark."""
+"""The key of a fork record."""
 REMOVED: Final = "\x00removed"
 """The key of a removal."""
 ERASED: Final = "\x00erased"
 """The key of an erasure."""
 LEASE: Final = "\x00lease\x00"
-"""Starts the key of a lease; its name follows. The lease without a name is that of the agent."""
+"""Key prefix of leases; the name follows. The lease with an empty name claims the agent."""
 CURSORS: Final = "\x00cursors"
 """The agent whose keys are the names of a namespace's cursors."""
 
 RULES: Final = "\x00rules"
-"""The agent whose keys say whom each rule of retention is for, as JSON text."""
+"""The agent whose keys are the scopes of the retention rules, as JSON."""
 OWN_COMMIT: Final = 2**64 - 1
-"""The point of a label that names the commit of its own transaction."""
+"""A label value that means the commit of the label's own transaction."""
 NEVER_TRIMMED: Final = (FORK, REMOVED, ERASED)
-"""The marks that say how the rest is to be read; no rule trims them."""
+"""The system records needed to interpret all other records."""
 
 _ORDINARY = "\x01"
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
@@ -74,48 +64,48 @@ _decode_rule = msgspec.json.Decoder(tuple[int, int]).decode
 
 
 class Label(Struct, frozen=True, gc=False):
-    """A name for a point of an agent; commit_ts 0: it is deleted."""
+    """A named point in an agent's history; commit_ts 0 deletes the label."""
 
     name: str
     commit_ts: int
 
 
 class Fork(Struct, frozen=True, gc=False):
-    """An agent that begins as another was."""
+    """Creates an agent from the state of another at `commit_ts`."""
 
     parent_id: str
     commit_ts: int
 
 
 class Removal(Struct, frozen=True, gc=False):
-    """The agent ends with all its keys; its name may be used anew."""
+    """Removes the agent with all its keys; its name may be reused."""
 
 
 class Erasure(Struct, frozen=True, gc=False):
-    """The values of an agent's keys are forgotten: of one key, or of those with a prefix."""
+    """Erases the values of one key of an agent, or of all its keys with a prefix."""
 
     key: str = ""
     prefix: str = ""
     before: int = 0
-    """Only what earlier commits wrote; 0: everything so far."""
+    """Erase only versions before this commit_ts; 0 for all so far."""
 
     @property
     def stored_prefix(self) -> bytes:
-        """What the names of the keys begin with, as rows have them behind the agent."""
+        """The prefix of the erased keys, encoded as in row keys."""
         return terminated(self.key) if self.key else escaped(self.prefix)
 
 
 class Lease(Struct, frozen=True, gc=False):
-    """Somebody holds a name, until it is not renewed for ttl_us. ttl_us 0: it has ended."""
+    """A lock that expires unless it is renewed within ttl_us; ttl_us 0 releases it."""
 
     name: str
-    """Empty: the agent itself, which only its holder may write."""
+    """Empty for a claim on the agent, which then only the holder may write."""
     holder: str = ""
     ttl_us: int = 0
 
 
 class Cursor(Struct, frozen=True, gc=False):
-    """The position of a named reader, and what it follows."""
+    """The position and scope of a named reader."""
 
     name: str
     through: int
@@ -125,10 +115,10 @@ class Cursor(Struct, frozen=True, gc=False):
 
 
 class Rule(Struct, frozen=True, gc=False):
-    """What is kept of the keys with one prefix, in agents with another; 0 and 0: everything.
+    """A retention rule for an agent prefix and a key prefix.
 
-    A version is kept if it is one of the last `versions`, or was replaced no longer ago than
-    `duration_us`.
+    A version is kept if it is one of the last `versions`, or was replaced within `duration_us`. If
+    both are 0, everything is kept.
     """
 
     agent_prefix: str = ""
@@ -142,68 +132,71 @@ class Rule(Struct, frozen=True, gc=False):
         return not (self.versions or self.duration_us)
 
     def holds(self, agent_id: str, key: str) -> bool:
-        """Whether the rule is for this key."""
+        """Whether the rule applies to this key."""
         return agent_id.startswith(self.agent_prefix) and key.startswith(self.key_prefix)
 
 
 SystemRecord = Label | Fork | Removal | Erasure | Lease | Cursor | Rule | AccessRecord
 
 _ALONE = Fork | Removal | Erasure | Rule | AccessRecord
-"""Nothing else goes with these, except as `erases_and_removes` allows."""
+"""These must be the only operation of a transaction, except as in `erases_and_removes`."""
 
 
-def operation_of(namespace: str, agent_id: str, mark: SystemRecord) -> Operation:
-    """Returns the operation that stores a mark; some ignore agent_id, or both."""
-    if isinstance(mark, AccessRecord):
-        return access.operation_of(mark)
-    if isinstance(mark, Label):
-        key = LABEL + mark.name
-        if mark.commit_ts == 0:
+def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> Operation:
+    """Returns the operation that stores a system record; not all kinds use both names."""
+    if isinstance(system_record, AccessRecord):
+        return access.operation_of(system_record)
+    if isinstance(system_record, Label):
+        key = LABEL + system_record.name
+        if system_record.commit_ts == 0:
             return Operation(namespace, agent_id, key, _TOMBSTONE, b"")
-        return Operation(namespace, agent_id, key, _JSON, _encode(mark.commit_ts))
-    if isinstance(mark, Fork):
-        value = _encode((mark.parent_id, mark.commit_ts))
+        return Operation(namespace, agent_id, key, _JSON, _encode(system_record.commit_ts))
+    if isinstance(system_record, Fork):
+        value = _encode((system_record.parent_id, system_record.commit_ts))
         return Operation(namespace, agent_id, FORK, _JSON, value)
-    if isinstance(mark, Removal):
+    if isinstance(system_record, Removal):
         return Operation(namespace, agent_id, REMOVED, _JSON, b"null")
-    if isinstance(mark, Erasure):
-        value = _encode((mark.key, mark.prefix, mark.before))
+    if isinstance(system_record, Erasure):
+        value = _encode((system_record.key, system_record.prefix, system_record.before))
         return Operation(namespace, agent_id, ERASED, _JSON, value)
-    if isinstance(mark, Lease):
-        key = LEASE + mark.name
-        if mark.ttl_us == 0:
+    if isinstance(system_record, Lease):
+        key = LEASE + system_record.name
+        if system_record.ttl_us == 0:
             return Operation(namespace, agent_id, key, _TOMBSTONE, b"")
-        return Operation(namespace, agent_id, key, _JSON, _encode((mark.holder, mark.ttl_us)))
-    if isinstance(mark, Rule):
-        key = _encode((mark.agent_prefix, mark.key_prefix)).decode()
-        if mark.deleted:
+        return Operation(
+            namespace, agent_id, key, _JSON, _encode((system_record.holder, system_record.ttl_us))
+        )
+    if isinstance(system_record, Rule):
+        key = _encode((system_record.agent_prefix, system_record.key_prefix)).decode()
+        if system_record.deleted:
             return Operation(namespace, RULES, key, _TOMBSTONE, b"")
-        value = _encode((mark.versions, mark.duration_us))
+        value = _encode((system_record.versions, system_record.duration_us))
         return Operation(namespace, RULES, key, _JSON, value)
-    if mark.deleted:
-        return Operation(namespace, CURSORS, mark.name, _TOMBSTONE, b"")
-    value = _encode((mark.through, mark.agent_id, mark.prefix))
-    return Operation(namespace, CURSORS, mark.name, _JSON, value)
+    if system_record.deleted:
+        return Operation(namespace, CURSORS, system_record.name, _TOMBSTONE, b"")
+    value = _encode((system_record.through, system_record.agent_id, system_record.prefix))
+    return Operation(namespace, CURSORS, system_record.name, _JSON, value)
 
 
 def names_own_commit(transaction: Transaction) -> bool:
-    """Whether a label names the commit of its own transaction."""
-    # Runs for every transaction: the list alone rules out most.
-    return _OWN_COMMIT in [one.value for one in transaction.operations] and any(
-        one.value == _OWN_COMMIT and one.key.startswith(LABEL) for one in transaction.operations
+    """Whether a label points to the commit of its own transaction."""
+    # Runs for every transaction: the first test cheaply rules out most.
+    return _OWN_COMMIT in [operation.value for operation in transaction.operations] and any(
+        operation.value == _OWN_COMMIT and operation.key.startswith(LABEL)
+        for operation in transaction.operations
     )
 
 
 def with_own_commit(transaction: Transaction, commit_ts: int) -> Transaction:
-    """Returns the transaction as committed then: labels of its own commit name that."""
+    """Replaces `OWN_COMMIT` in the transaction's labels by `commit_ts`."""
     if not names_own_commit(transaction):
         return transaction
     value = _encode(commit_ts)
     operations = [
-        structs.replace(one, value=value)
-        if one.value == _OWN_COMMIT and one.key.startswith(LABEL)
-        else one
-        for one in transaction.operations
+        structs.replace(operation, value=value)
+        if operation.value == _OWN_COMMIT and operation.key.startswith(LABEL)
+        else operation
+        for operation in transaction.operations
     ]
     return structs.replace(transaction, operations=tuple(operations))
 
@@ -218,12 +211,12 @@ def erases_and_removes(transaction: Transaction) -> bool:
 
 
 def is_system_record(agent_id: str, key: str) -> bool:
-    """Whether these are the names of a mark."""
+    """Whether this agent and key identify a system record."""
     return key[:1] == PREFIX or agent_id[:1] == PREFIX
 
 
 def has_system_records(transaction: Transaction) -> bool:
-    """Whether a transaction may set a mark: a quick test for every transaction, no proof."""
+    """Whether a transaction may contain system records. Fast, but allows false positives."""
     for operation in transaction.operations:
         if operation.key < _ORDINARY or operation.agent_id < _ORDINARY:
             return True
@@ -231,7 +224,7 @@ def has_system_records(transaction: Transaction) -> bool:
 
 
 def fault_of(transaction: Transaction) -> str | None:
-    """Checks the form of a transaction's marks; returns the fault in words, or None."""
+    """Validates the form of a transaction's system records; returns an error message or None."""
     for operation in transaction.operations:
         if (
             not is_system_record(operation.agent_id, operation.key)
@@ -239,75 +232,75 @@ def fault_of(transaction: Transaction) -> str | None:
         ):
             continue
         try:
-            mark = decode_system_record(
+            system_record = decode_system_record(
                 operation.agent_id, operation.key, operation.kind, operation.value
             )
         except ValueError as error:
             return str(error)
-        if (operation.namespace == access.NAMESPACE) != isinstance(mark, AccessRecord):
-            return f"no {display_name(operation.agent_id, operation.key)} is kept there"
+        if (operation.namespace == access.NAMESPACE) != isinstance(system_record, AccessRecord):
+            return f"{display_name(operation.agent_id, operation.key)} is in the wrong namespace"
         is_alone = len(transaction.operations) == 1 or erases_and_removes(transaction)
-        if isinstance(mark, _ALONE) and not is_alone:
-            what = display_name(operation.agent_id, operation.key)
+        if isinstance(system_record, _ALONE) and not is_alone:
+            subject = display_name(operation.agent_id, operation.key)
             return (
-                f"the {what} of agent {operation.agent_id!r} comes with other operations; commit "
-                "it alone"
+                f"the {subject} of agent {operation.agent_id!r} cannot be combined with other "
+                "operations; commit it alone"
             )
     return None
 
 
 def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> SystemRecord:
-    """Decodes a mark; ValueError if the names or the value are not those of a mark."""
+    """Decodes a system record. Raises ValueError if the names or the value are invalid."""
     if agent_id == RULES:
         return rule_of(key, kind, value)
     if agent_id == access.AGENT:
         return access.decode_system_record(key, kind, value)
     if agent_id[:1] == PREFIX:
         if agent_id != CURSORS or key[:1] == PREFIX:
-            raise ValueError(f"no mark is kept as key {key!r} of agent {agent_id!r}")
+            raise ValueError(f"key {key!r} of agent {agent_id!r} is not a valid system record")
         if kind == _TOMBSTONE:
             return Cursor(key, 0, deleted=True)
-        through, followed, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
-        return Cursor(key, _number(through, f"cursor {key!r}", 0), followed, prefix)
+        through, watched, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
+        return Cursor(key, _number(through, f"cursor {key!r}", 0), watched, prefix)
     if key == FORK:
-        what = f"the fork of agent {agent_id!r}"
-        parent_id, commit_ts = _decoded(_decode_fork, kind, value, what)
+        subject = f"the fork of agent {agent_id!r}"
+        parent_id, commit_ts = _decoded(_decode_fork, kind, value, subject)
         if parent_id[:1] == PREFIX:
-            raise ValueError(f"{what} has the parent {parent_id!r}, which is nobody's agent")
-        return Fork(parent_id, _number(commit_ts, what, 0))
+            raise ValueError(f"{subject} has the reserved name {parent_id!r} as its parent")
+        return Fork(parent_id, _number(commit_ts, subject, 0))
     if key == REMOVED:
         if (kind, value) != (_JSON, b"null"):
-            raise ValueError(f"the removal of agent {agent_id!r} holds something else than null")
+            raise ValueError(f"the removal of agent {agent_id!r} must have the value null")
         return Removal()
     if key == ERASED:
         return erasure_of(value) if kind == _JSON else erasure_of(b"")
     if key.startswith(LEASE):
         return _lease_of(key[len(LEASE) :], kind, value)
     if not key.startswith(LABEL):
-        raise ValueError(f"no mark is kept as key {key!r}")
+        raise ValueError(f"key {key!r} is not a valid system record")
     name = key[len(LABEL) :]
     if kind == _TOMBSTONE:
         return Label(name, 0)
-    what = f"label {name!r}"
-    return Label(name, _number(_decoded(_decode_point, kind, value, what), what, 1))
+    subject = f"label {name!r}"
+    return Label(name, _number(_decoded(_decode_point, kind, value, subject), subject, 1))
 
 
 def erasure_of(value: bytes) -> Erasure:
-    """Decodes the value of an erasure's mark."""
+    """Decodes the value of an erasure record."""
     key, prefix, before = _decoded(_decode_erasure, _JSON, value, "the erasure")
     return Erasure(key, prefix, _number(before, "the erasure", 0))
 
 
 def rule_of(key: str, kind: int, value: bytes) -> Rule:
-    """Decodes a rule of retention."""
-    what = f"the rule for {key}"
-    agents, keys = _decoded(_decode_scope, _JSON, key.encode(), what)
+    """Decodes a retention rule."""
+    subject = f"the rule for {key}"
+    agents, keys = _decoded(_decode_scope, _JSON, key.encode(), subject)
     if kind == _TOMBSTONE:
         return Rule(agents, keys, deleted=True)
-    versions, duration_us = _decoded(_decode_rule, kind, value, what)
+    versions, duration_us = _decoded(_decode_rule, kind, value, subject)
     if min(versions, duration_us) < 0:
         raise ValueError(
-            f"{what} keeps {versions} versions and {duration_us} us: give no less than 0"
+            f"{subject} keeps {versions} versions and {duration_us} us; neither may be negative"
         )
     return Rule(agents, keys, versions, duration_us)
 
@@ -315,18 +308,18 @@ def rule_of(key: str, kind: int, value: bytes) -> Rule:
 def _lease_of(name: str, kind: int, value: bytes) -> Lease:
     if kind == _TOMBSTONE:
         return Lease(name)
-    what = f"lease {name!r}"
-    holder, ttl_us = _decoded(_decode_lease, kind, value, what)
+    subject = f"lease {name!r}"
+    holder, ttl_us = _decoded(_decode_lease, kind, value, subject)
     if not limits.LEASE_TTL_US_MIN <= ttl_us <= limits.LEASE_TTL_US_MAX:
         raise ValueError(
-            f"{what} has a ttl of {ttl_us / 1e6:g} s; it must lie between "
+            f"{subject} has a ttl of {ttl_us / 1e6:g} s; it must be between "
             f"{limits.LEASE_TTL_US_MIN // 10**6} and {limits.LEASE_TTL_US_MAX // 10**6} s"
         )
     return Lease(name, holder, ttl_us)
 
 
 def display_name(agent_id: str, key: str) -> str:
-    """Names a key for people: the names of marks hold control characters."""
+    """Returns a printable name for a key; those of system records contain control characters."""
     if agent_id == CURSORS:
         return f"cursor {key}"
     if agent_id == RULES:
@@ -346,17 +339,17 @@ def display_name(agent_id: str, key: str) -> str:
     return f"label {key[len(LABEL) :]}" if key.startswith(LABEL) else key
 
 
-def _decoded(decode: Any, kind: int, value: bytes, what: str) -> Any:
+def _decoded(decode: Any, kind: int, value: bytes, subject: str) -> Any:
     try:
         decoded = decode(value) if kind == _JSON else None
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         decoded = None
     if decoded is None or _encode(decoded) != value:
-        raise ValueError(f"{what} holds something else than its mark")
+        raise ValueError(f"{subject} has a malformed value")
     return decoded
 
 
-def _number(number: int, what: str, least: int) -> int:
-    if number < least:
-        raise ValueError(f"{what} names the point {number}; it must be {least} at least")
+def _number(number: int, subject: str, minimum: int) -> int:
+    if number < minimum:
+        raise ValueError(f"{subject} has commit_ts {number}; it must be at least {minimum}")
     return number

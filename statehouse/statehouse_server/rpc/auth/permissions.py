@@ -122,15 +122,15 @@ class AccessRules:
         """before: those of an earlier moment, from which this takes over what did not change."""
         self.exist = now.changed_at > 0
         """Whether anybody is judged."""
-        self._marks = now.marks
+        self._marks = now.records
         known = before._marks if before else {}
         self._tokens: dict[bytes, tuple[str, int]] = dict(before._tokens) if before else {}
         """By the digest of a token: whose it is, and when it ends in microseconds, or 0."""
         self._rights: dict[str, Rights] = dict(before._rights) if before else {}
         self._budgets: dict[str, Budget] = before._budgets if before else {}
         """What users have used outlives the rules."""
-        gone = [mark for key, mark in known.items() if now.marks.get(key) is not mark]
-        made = [mark for key, mark in now.marks.items() if known.get(key) is not mark]
+        gone = [mark for key, mark in known.items() if now.records.get(key) is not mark]
+        made = [mark for key, mark in now.records.items() if known.get(key) is not mark]
         if any(isinstance(mark, Role) for mark in (*gone, *made)):
             self._rights.clear()
         for user in gone:
@@ -160,7 +160,7 @@ class AccessRules:
     def node_token(self) -> str:
         """With this one node proves itself to another: only they know the digests of tokens."""
         for user in self._marks.values():
-            if isinstance(user, User) and user.is_lasting_admin:
+            if isinstance(user, User) and user.is_permanent_admin:
                 return next(_node_token(one) for one in user.tokens if not one.ends_at_us)
         return ""
 
@@ -195,7 +195,7 @@ class AccessRules:
 def _owners(user: User) -> dict[bytes, tuple[str, int]]:
     """The entries of `AccessRules._tokens` that come from one user."""
     found = {bytes.fromhex(one.digest): (user.name, one.ends_at_us) for one in user.tokens}
-    if user.is_lasting_admin:
+    if user.is_permanent_admin:
         tokens = [_node_token(one) for one in user.tokens if not one.ends_at_us]
         found.update({digest_of(token): (_A_NODE, 0) for token in tokens})
     return found

@@ -191,8 +191,8 @@ def fill_committed(response: state_pb2.CommitResponse, committed: Committed) -> 
     response.versions.extend(committed.versions)
     for result in committed.results:
         if result.key:
-            response.results.add(operation=result.place, key=result.key)
+            response.results.add(operation=result.index, key=result.key)
         elif result.number is not None:
-            response.results.add(operation=result.place, sum=result.number)
+            response.results.add(operation=result.index, sum=result.number)
         elif result.skipped:
-            response.results.add(operation=result.place, skipped=True)
+            response.results.add(operation=result.index, skipped=True)

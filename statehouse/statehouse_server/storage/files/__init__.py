@@ -1,1 +1,1 @@
-"""Names, checks, migrates and opens the files of a store."""
+"""The files of a store: directory layout, opening, checks and point-in-time recovery."""

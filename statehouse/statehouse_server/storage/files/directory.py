@@ -1,14 +1,13 @@
-"""Names the database in use of a store, and the applied index that it must have reached.
+"""Tracks a store's current database and the applied index that it must have reached.
 
-Both are in `current.json`, which is replaced atomically. The life of a directory:
+Both are in `current.json`, which is replaced atomically.
 
-    new        current.json names db-1 as not ready; the database is made; then it is ready.
-               A database that is not ready was never used and is made again.
-    sync       the database is synced, then `durable_index` rises. A database that is later found
-               below it has lost durable data and is refused.
-    install    the new database is moved in as db-(n+1) and opened; then current.json names it; then
-               db-n is removed. Other databases are left over from a crash; the next open removes
-               them.
+create     current.json names db-1 as not ready, the database is created, then it is marked
+           ready. A database that is not ready was never used and is created again.
+sync       the database is synced, then `durable_index` is raised. A database later found
+           below that index has lost durable data and is rejected.
+install    the new database is moved in as db-(n+1) and opened, current.json names it, and
+           db-n is removed. The next open removes any database left over from a crash.
 """
 
 from __future__ import annotations
@@ -25,12 +24,11 @@ from threading import RLock
 
 import msgspec
 
+from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
 _FILE = "current.json"
 _FORMAT = 2
-_OUTDATED = 1
-"""Of release 0.1.0: its database lacks a table (migration.py)."""
 
 
 class _Current(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,16 +53,16 @@ class StoreDirectory:
         """Reads or creates the directory. Raises StoreOpenError."""
         self.path = path
         self._lock = RLock()
-        """One change at a time: another thread notes erasures."""
+        """Serializes changes; erasures are recorded from another thread."""
         path.mkdir(parents=True, exist_ok=True)
         if (path / _FILE).exists():
             self._current = _read(path / _FILE)
-            # After a failed sync, Linux shows contents that are on no disk: write them again.
+            # After a failed fsync, Linux may serve contents that are not on disk: rewrite them.
             self._write()
         elif any(path.glob("db-*")):
             raise StoreOpenError(
-                f"{path} holds a database but {_FILE}, which names it, is missing; put it back, "
-                f"or {REPLACE_MEMBER}"
+                f"{path} contains a database, but {_FILE} is missing; put it back, or "
+                f"{REPLACE_MEMBER}"
             )
         else:
             sync_directory(path.parent)
@@ -79,7 +77,7 @@ class StoreDirectory:
 
     @property
     def others(self) -> set[Path]:
-        """Databases that were in use before; each goes when no reader needs it."""
+        """Previous databases; each is removed when its last reader closes."""
         return set(self.path.glob("db-*")) - {self.database}
 
     @property
@@ -88,38 +86,26 @@ class StoreDirectory:
         return self._current.ready
 
     @property
-    def is_outdated(self) -> bool:
-        """Whether an earlier release wrote the database in use."""
-        return self._current.format == _OUTDATED and self.ready
-
-    def mark_migrated(self) -> None:
-        """Notes that the database in use has today's format."""
-        self._write(format=_FORMAT)
-
-    @property
     def durable_index(self) -> int:
-        """The applied index that the database in use has at least."""
+        """The lowest applied index that the database in use may have."""
         return self._current.durable_index
 
     def mark_ready(self) -> None:
-        """Notes that the new database is complete and synced."""
+        """Records that the new database is complete and synced."""
         self._write(format=_FORMAT, ready=True)
 
     def mark_durable(self, index: int) -> None:
-        """Notes that the database is synced up to this applied index."""
+        """Records that the database is synced up to this applied index."""
         if index > self._current.durable_index:
             self._write(durable_index=index)
 
     @property
     def erased_through(self) -> int:
-        """The last erasure, by its commit_ts, whose values are in no file of this node."""
+        """The commit_ts of the last erasure whose values are gone from this node's files."""
         return self._current.erased_through
 
     def mark_erased(self, commit_ts: int, database: Path) -> bool:
-        """Notes that the values of erasures up to this one are in no file, if this one is in use.
-
-        Any thread may call it.
-        """
+        """Sets `erased_through` if `database` is still in use. Thread-safe."""
         with self._lock:
             if database != self.database:
                 return False
@@ -139,7 +125,7 @@ class StoreDirectory:
 
     def switch(self, durable_index: int) -> None:
         """Makes the database moved in last the one in use."""
-        # Copied files may hold what was erased in the database they come from.
+        # The copied files may still contain values that were erased on their source node.
         generation = self._current.generation + 1
         self._write(generation=generation, durable_index=durable_index, erased_through=0)
 
@@ -150,26 +136,26 @@ class StoreDirectory:
     def _replace(self, current: _Current) -> None:
         current = msgspec.structs.replace(current, checksum=current.sum())
         file = self.path / _FILE
-        aside = file.with_suffix(".new")
+        temporary = file.with_suffix(".new")
         try:
-            with aside.open("wb") as out:
+            with temporary.open("wb") as out:
                 out.write(msgspec.json.encode(current))
                 out.flush()
                 os.fsync(out.fileno())
-            os.replace(aside, file)
+            os.replace(temporary, file)
             sync_directory(self.path)
         except OSError as error:
             raise StoreFailedError(f"cannot write {file}: {error}; this node stops") from error
         self._current = current
 
     def _remove_others(self) -> None:
-        for found in self.path.glob("db-*"):
-            if found != self.database or not self.ready:
-                shutil.rmtree(found)
+        for database in self.path.glob("db-*"):
+            if database != self.database or not self.ready:
+                shutil.rmtree(database)
 
 
 def database_in_use(path: Path) -> Path:
-    """The database of the store in `path`; nothing there is changed. Raises StoreOpenError."""
+    """Returns the current database of the store in `path`. Read-only; raises StoreOpenError."""
     return path / f"db-{_read(path / _FILE).generation}"
 
 
@@ -179,17 +165,19 @@ def _read(file: Path) -> _Current:
     except (OSError, msgspec.MsgspecError, UnicodeError) as error:
         raise StoreOpenError(f"{file} cannot be read: {error}; {REPLACE_MEMBER}") from error
     if current.checksum != current.sum():
-        raise StoreOpenError(f"{file} is damaged: its checksum is wrong; {REPLACE_MEMBER}")
-    if current.format not in (_OUTDATED, _FORMAT):
+        raise StoreOpenError(f"{file} is corrupt: checksum mismatch; {REPLACE_MEMBER}")
+    if current.format < _FORMAT:
+        raise StoreOpenError(f"{file} has format {current.format}: {TOO_OLD}")
+    if current.format > _FORMAT:
         raise StoreOpenError(
-            f"{file} has format {current.format}, and this program knows {_FORMAT} only; "
+            f"{file} has format {current.format}, and this release supports only {_FORMAT}; "
             "run the version that wrote it"
         )
     return current
 
 
 def sync_directory(directory: Path) -> None:
-    """Syncs the names in a directory."""
+    """Syncs a directory's entries."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -198,15 +186,15 @@ def sync_directory(directory: Path) -> None:
 
 
 def sync_tree(directory: Path) -> None:
-    """Syncs all files below a directory, and their names."""
-    for folder, _, files in os.walk(directory, topdown=False):
+    """Syncs all files and directories below a directory, and its entry in its parent."""
+    for parent, _, files in os.walk(directory, topdown=False):
         for name in files:
-            descriptor = os.open(Path(folder) / name, os.O_RDONLY)
+            descriptor = os.open(Path(parent) / name, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-        sync_directory(Path(folder))
+        sync_directory(Path(parent))
     sync_directory(directory.parent)
 
 
@@ -215,7 +203,7 @@ _LOCK = "LOCK"
 
 
 class TemporaryDirectory:
-    """A private directory at `path`, until `remove` is called or the process ends."""
+    """A private temporary directory; one left by a killed process is removed by the next."""
 
     def __init__(self) -> None:
         _sweep()
@@ -241,13 +229,13 @@ def _sweep() -> None:
     for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
         # Another process may remove it meanwhile.
         with contextlib.suppress(OSError):
-            # Never follow a link: anybody can place one here that leads to a running database.
+            # Never follow a symlink: any user could point one at a running database.
             status = path.lstat()
             if stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid():
-                _remove_if_left(path)
+                _remove_if_abandoned(path)
 
 
-def _remove_if_left(directory: Path) -> None:
+def _remove_if_abandoned(directory: Path) -> None:
     try:
         descriptor = os.open(directory / _LOCK, os.O_RDWR | os.O_NOFOLLOW)
     except FileNotFoundError:

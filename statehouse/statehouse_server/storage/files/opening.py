@@ -1,9 +1,9 @@
-"""Makes and opens the database of a store, and refuses one that has lost data."""
+"""Creates and opens the database of a store, and rejects one that has lost data."""
 
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.retention.watermarks import (
@@ -28,22 +28,17 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse_server.storage.database import WRITTEN_BY_READERS, Database
 from statehouse_server.storage.files.directory import StoreDirectory, database_in_use
-from statehouse_server.storage.files.manifest import manifest_is_whole
-from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from statehouse_server.storage.table_rows import Row
-
-
-EARLIER_FORMAT = 3
-"""Of release 0.1.0; migration.py brings it to today's."""
+from statehouse_server.storage.files.manifest import manifest_is_complete
+from statehouse_server.storage.table_rows import (
+    REPLACE_MEMBER,
+    Row,
+    StoreFailedError,
+    StoreOpenError,
+)
 
 
 def make_database(directory: StoreDirectory) -> None:
-    """Creates the first database; it counts once the directory is marked ready."""
+    """Creates the first database; it is not used until the directory marks it ready."""
     database = Database(directory.database, create=True)
     puts = [
         (Table.META, META_FORMAT, str(STORE_FORMAT).encode()),
@@ -63,8 +58,8 @@ def open_database(
 ) -> tuple[Database, State, bytes]:
     """Opens a database and reads its position and configuration. Raises StoreOpenError.
 
-    least_index: the applied index that it must have; with less it has lost data. reserve_bytes:
-    as for `Database`.
+    A database whose applied index is below `least_index` has lost data. See `Database` for
+    `reserve_bytes`.
     """
     check_files(path, least_index)
     database = Database(path, reserve_bytes=reserve_bytes)
@@ -75,69 +70,67 @@ def open_database(
         raise
 
 
-def check_files(path: Path, least_index: int, formats: Sequence[int] = (STORE_FORMAT,)) -> None:
-    """Refuses a database whose list of files lacks some that hold data; changes nothing.
+def check_files(path: Path, least_index: int) -> None:
+    """Rejects a database whose MANIFEST has lost files that contain data. Read-only.
 
-    That list may be torn in a crash, or damaged at the end, and RocksDB would delete the files that
-    it named there.
+    If the end of the MANIFEST is torn or corrupt, opening for writing would make RocksDB delete the
+    files named there.
     """
-    if manifest_is_whole(path):
+    if manifest_is_complete(path):
         return
     database = Database(path, read_only=True)
     try:
-        state, _ = _read(database, least_index, formats)
+        state, _ = _read(database, least_index)
         _check_dense(database, state.head)
     finally:
         database.release()
 
 
-def read_state(path: Path, formats: Sequence[int] = (STORE_FORMAT,)) -> tuple[State, bytes]:
-    """Position and configuration of a database that nobody uses; StoreOpenError."""
+def read_state(path: Path) -> tuple[State, bytes]:
+    """Reads the position and configuration of a closed database. Raises StoreOpenError."""
     database = Database(path, read_only=True)
     try:
-        return _read(database, 0, formats)
+        return _read(database, 0)
     finally:
         database.release()
 
 
-def _read(
-    database: Database, least_index: int, formats: Sequence[int] = (STORE_FORMAT,)
-) -> tuple[State, bytes]:
-    """Reads position and configuration; StoreOpenError for a foreign or damaged database."""
+def _read(database: Database, least_index: int) -> tuple[State, bytes]:
+    """Reads the position and configuration; StoreOpenError if unsupported or corrupt."""
     try:
         version = database.get(Table.META, META_FORMAT)
-        if version not in [str(known).encode() for known in formats]:
+        if version != str(STORE_FORMAT).encode():
             shown = "none" if version is None else repr(version.decode(errors="replace"))
             raise StoreOpenError(
-                f"the database in {database.path} has format {shown}, and this program knows "
-                f"{STORE_FORMAT} only; run the version that wrote it"
+                f"the database in {database.path} has format {shown}, and this release supports "
+                f"only {STORE_FORMAT}; run the version that wrote it"
             )
         row = database.get(Table.META, META_STATE)
         configuration = database.get(Table.META, META_CONFIGURATION)
         if row is None or configuration is None:
-            raise StoreOpenError(f"the database in {database.path} does not say what it holds")
+            raise StoreOpenError(f"the database in {database.path} has lost its metadata")
         state = codec.decode_state(row)
         if state.index < least_index:
             raise StoreOpenError(
-                f"the database in {database.path} holds what was applied up to entry "
-                f"{state.index}, but {least_index} was durable before: {REPLACE_MEMBER}"
+                f"the database in {database.path} is at log index {state.index}, but index "
+                f"{least_index} was durable before: {REPLACE_MEMBER}"
             )
         if state.head.level > feature_levels.FEATURE_LEVEL:
             raise StoreOpenError(f"{database.path}: {feature_levels.outdated(state.head.level)}")
         _check_head(database, state.head)
     except (StoreFailedError, CodecError) as error:
-        raise StoreOpenError(f"the database in {database.path} is damaged: {error}") from error
+        raise StoreOpenError(f"the database in {database.path} is corrupt: {error}") from error
     return state, configuration
 
 
 def _check_head(database: Database, head: Head) -> None:
-    """Checks that the last event is the one that the head names."""
+    """Checks that the last event matches the head."""
     last: Row | None = database.last(Table.EVENTS, b"\xff" * 8)
-    found = GENESIS if last is None else last[1][:HASH_BYTES]
+    chain_hash = GENESIS if last is None else last[1][:HASH_BYTES]
     commit_ts = 0 if last is None else number_of(last[0])
-    if commit_ts != head.commit_ts or found != head.chain_hash:
+    if commit_ts != head.commit_ts or chain_hash != head.chain_hash:
         raise StoreOpenError(
-            f"the database in {database.path} ends at commit_ts {commit_ts}, but says it holds "
+            f"the database in {database.path} ends at commit_ts {commit_ts}, but its head is at "
             f"{head.commit_ts}; {REPLACE_MEMBER}"
         )
 
@@ -160,10 +153,10 @@ def _check_dense(database: Database, head: Head) -> None:
 
 
 def examine(directory: Path, scratch: Path) -> tuple[State, bytes]:
-    """Position, head and configuration of a store that no process uses; changes nothing there.
+    """Reads the state and configuration of a stopped node's store without modifying it.
 
-    scratch: an empty directory. It takes the one file that is written even to read a database; the
-    others are linked.
+    `scratch` is an empty directory. It gets a copy of the one file that is written even by a
+    read-only open, and symlinks to the others.
     """
     source = database_in_use(directory)
     for file in source.resolve().iterdir():
@@ -172,6 +165,6 @@ def examine(directory: Path, scratch: Path) -> tuple[State, bytes]:
         else:
             (scratch / file.name).symlink_to(file)
     try:
-        return read_state(scratch, (EARLIER_FORMAT, STORE_FORMAT))
+        return read_state(scratch)
     except StoreOpenError as error:
         raise StoreOpenError(str(error).replace(str(scratch), str(source))) from error

@@ -1,1 +1,1 @@
-"""Proves that what is stored is what was committed."""
+"""Verifies stored rows against the hash chain."""

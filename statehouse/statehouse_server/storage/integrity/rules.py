@@ -1,15 +1,15 @@
-"""Tells whether a rule of retention may have removed what is missing.
+"""Decides whether a retention rule can account for missing history.
 
-The events of rules are part of the chain, and the last one for some keys always stays, also that of
-a deleted rule. So nobody can pretend a rule who could not have set it. After a restore to a point
-before a rule that has trimmed what stays, that rule is recorded again, as deleted.
+Rule changes are events in the hash chain, and the last one for each scope is never trimmed, even
+for a deleted rule. So a rule cannot be forged without the permission to set it. After a restore to
+a point before a rule that trimmed the remaining history, that rule is recorded again as deleted.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
@@ -18,29 +18,25 @@ from statehouse_server.core.apply.retention.watermarks import (
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
 from statehouse_server.core.keys import (
-    PLACE_BYTES,
+    SUFFIX_BYTES,
     Table,
+    decode_record_suffix,
     last_name,
     names,
     namespace_of,
-    record_place,
     terminated,
     u64,
 )
 from statehouse_server.core.model import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse_server.core.system_records import Rule
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.core.system_records import Rule
+from statehouse_server.storage.table_rows import Rows
 
 _RULES = terminated(system_records.RULES)
 _TOMBSTONE = Kind.TOMBSTONE.value
 
 
 class Rules:
-    """All rules that were ever set, by what they are for."""
+    """All rules that were ever set, by scope."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
@@ -49,15 +45,15 @@ class Rules:
     @cached_property
     def is_any(self) -> bool:
         """Whether there ever was a rule."""
-        spaces = self._rows.forward(Table.NAMESPACES, b"", b"")
-        return any(self._of(namespace) for namespace, _ in spaces)
+        namespaces = self._rows.forward(Table.NAMESPACES, b"", b"")
+        return any(self._of(namespace) for namespace, _ in namespaces)
 
     def may_trim(self, record: bytes) -> bool:
         """Whether there ever was a rule for the key of a record."""
-        key = record[:-PLACE_BYTES]
+        key = record[:-SUFFIX_BYTES]
         if self._has_rule(key):
             return True
-        # It may have been made, and have trimmed, since the rules were read.
+        # A rule may have been set, and have trimmed, since the rules were cached.
         self._known.pop(namespace_of(key), None)
         return self._has_rule(key)
 
@@ -70,10 +66,10 @@ class Rules:
             self._known[namespace] = list(self._read(namespace + _RULES))
         return self._known[namespace]
 
-    def _read(self, inside: bytes) -> Iterator[Rule]:
-        for key, _ in self._rows.forward(Table.RECORDS, inside, inside):
-            name = last_name(key[:-PLACE_BYTES], len(inside))
-            if self._has_event(name, record_place(key)[0]):
+    def _read(self, prefix: bytes) -> Iterator[Rule]:
+        for key, _ in self._rows.forward(Table.RECORDS, prefix, prefix):
+            name = last_name(key[:-SUFFIX_BYTES], len(prefix))
+            if self._has_event(name, decode_record_suffix(key)[0]):
                 yield system_records.rule_of(name, _TOMBSTONE, b"")
 
     def _has_event(self, name: str, commit_ts: int) -> bool:
@@ -82,19 +78,21 @@ class Rules:
             return False
         with suppress(CodecError):
             operations = codec.decode_event(row).operations
-            return (system_records.RULES, name) in [(one.agent_id, one.key) for one in operations]
+            return (system_records.RULES, name) in [
+                (row_operation.agent_id, row_operation.key) for row_operation in operations
+            ]
         return False
 
     def _fits(self, row: bytes, commit_ts: int) -> bool:
-        """Whether an event follows the one before it, and the next one follows it."""
-        its_hash, before = row[:HASH_BYTES], GENESIS
+        """Whether an event links to both its neighbors in the hash chain."""
+        row_hash, before = row[:HASH_BYTES], GENESIS
         if commit_ts > 1:
             before = (self._rows.get(Table.EVENTS, u64(commit_ts - 1)) or b"")[:HASH_BYTES]
-        if event_hash(before, row[HASH_BYTES:]) != its_hash:
+        if event_hash(before, row[HASH_BYTES:]) != row_hash:
             return False
         after = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
         if after is None:
             return True
         if is_compacted_range(after[1]):
-            return decode_compacted_range(*after).previous_hash == its_hash
-        return event_hash(its_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]
+            return decode_compacted_range(*after).previous_hash == row_hash
+        return event_hash(row_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]

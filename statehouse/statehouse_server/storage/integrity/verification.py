@@ -1,17 +1,17 @@
-"""Checks a node's record: events against the chain, values against their events.
+"""Verifies a node's history: events against the hash chain, records against their events.
 
-Events have the version, time, kind and hash of everything they wrote. First all records are
-compared with all events at once: both are read in their own order, and two sums must be equal, so
-nothing is looked up. So are the lists by which reads find keys. Only if the sums differ is each
-event compared with its own records, to find the first fault. A fault is a result; only an
-unreadable database is an error.
+An event holds the version, time, kind and digest of everything it wrote. The fast path scans all
+events and all records, each in its own order, and compares two order-independent sums, so it needs
+no lookups. The key indexes are checked in the same scan. Only if the sums differ is each event
+compared with its own records, to locate the first mismatch. A mismatch is a result; only an
+unreadable database raises an error.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Collection, Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
@@ -24,41 +24,35 @@ from statehouse_server.core.apply.retention.watermarks import (
     watermark_of,
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
-from statehouse_server.core.keys import PLACE_BYTES, Table, record_key, record_place, u64
+from statehouse_server.core.keys import SUFFIX_BYTES, Table, decode_record_suffix, record_key, u64
+from statehouse_server.core.model import EventBody, EventOperationRow
 from statehouse_server.core.query_results import VerifyRow
-from statehouse_server.storage.event_values import key_of_record
+from statehouse_server.storage.event_values import Match, key_of_record
+from statehouse_server.storage.events import Events
 from statehouse_server.storage.integrity.listing import Listing
 from statehouse_server.storage.integrity.rules import Rules
 from statehouse_server.storage.mvcc.erasures import Erasures
-from statehouse_server.storage.table_rows import MissingRowError, YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from statehouse_server.core.model import EventBody, EventOperationRow
-    from statehouse_server.storage.event_values import Match
-    from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-    from statehouse_server.storage.table_rows import Row, Rows
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
+from statehouse_server.storage.table_rows import MissingRowError, Row, Rows, YieldPoint
 
 _PROGRESS_YIELDS = 16
-"""It reports progress once in this many pauses."""
+"""Progress is reported once per this many yields."""
 
 _HEADER = codec.RECORD_HEADER_BYTES
 
 
-class _Disagrees(Exception):
-    """A fault, in words."""
+class _MismatchError(Exception):
+    """Stored rows contradict each other."""
 
 
-_FOUND = (_Disagrees, MissingRowError, CodecError)
+_FAULTS = (_MismatchError, MissingRowError, CodecError)
 
-_Levels = list[tuple[bytes, int, int]]
-"""Prefixes of records, each with the commit_ts after which they count, and the last that does."""
+_Ranges = list[tuple[bytes, int, int]]
+"""Record key prefixes, each with its commit_ts range (start exclusive, end inclusive)."""
 
 
 class Verification:
-    """One check and its progress."""
+    """One verification run and its progress."""
 
     def __init__(self, events: Events, rows: Rows) -> None:
         self._events = events
@@ -70,54 +64,54 @@ class Verification:
         self._begin()
 
     def _begin(self) -> None:
-        self._count = self._through = self._folded = 0
+        self._count = self._through = self._trimmed_count = 0
         self._hash = GENESIS
         self.fault: tuple[int, str] | None = None
-        """The commit_ts where a walk over events ended early, and why; reported last."""
+        """The commit_ts and message of an error that ended the event scan; reported last."""
 
     def everything(self, after: int, last: int, head: bytes) -> Iterator[VerifyRow | None]:
-        """Checks all events after `after`, whose hash is trusted, up to `last`.
+        """Checks the events after `after`, whose hash is trusted, up to `last`.
 
-        head: the hash that the last event must have.
+        `head` is the hash that the last event must have.
         """
 
         def walk() -> Iterator[Match]:
             return self._chain(after, last, head)
 
         if after:
-            # For few events of a long history, a walk over all records is too much.
+            # For the tail of a long history, scanning all records would cost too much.
             return self._one_by_one(walk())
-        return self._together(walk, [(b"", 0, last)])
+        return self._by_sums(walk, [(b"", 0, last)])
 
     def agent(
         self, lineage: Lineage, names: tuple[str, str], last: int, head: bytes
     ) -> Iterator[VerifyRow | None]:
         """Checks the events of an agent up to `last`, and their values.
 
-        names: its namespace and its own. head: the hash of the last event.
+        `names` is its namespace and id; `head` is the hash of the event at `last`.
         """
 
-        levels = lineage.last_levels(*names, last)
+        segments = lineage.event_segments(*names, last)
 
         def walk() -> Iterator[Match]:
-            return self.events_of_agent(names[0], levels, 0, last, head)
+            return self.events_of_agent(names[0], segments, 0, last, head)
 
-        # Versions leave no gap, unless an earlier life of the agent had some, or they were trimmed.
-        # So an event that is not listed among the agent's is missed, too.
-        stretches = [(level.agent, level.since, level.through) for level in levels]
-        dense = set() if lineage.trims else {level.agent for level in levels}
-        dense -= {level.agent for level in levels if level.since}
-        return self._together(walk, stretches, dense)
+        # Versions are consecutive unless the name was reused or history was trimmed, so an event
+        # missing from the agent's index is detected too.
+        ranges = [(segment.agent, segment.since, segment.through) for segment in segments]
+        dense = set() if lineage.trims else {segment.agent for segment in segments}
+        dense -= {segment.agent for segment in segments if segment.since}
+        return self._by_sums(walk, ranges, dense)
 
     # -- Events against the chain
 
     def _chain(self, after: int, last: int, head: bytes) -> Iterator[Match]:
-        """Yields all events until one does not follow the one before."""
+        """Yields all events up to the first that breaks the chain."""
         expected = after
         try:
-            fold = compacted_range_at(self._rows, after) if after else None
-            if fold is not None:
-                after = expected = fold.last
+            compacted = compacted_range_at(self._rows, after) if after else None
+            if compacted is not None:
+                after = expected = compacted.last
             chain_hash = self._hash = self._events.hash_at(after)
             self._through = after
             for key, row in self._rows.forward(Table.EVENTS, u64(after + 1), b""):
@@ -125,34 +119,38 @@ class Verification:
                     break
                 expected += 1
                 if is_compacted_range(row):
-                    fold = decode_compacted_range(key, row)
-                    if (fold.first, fold.previous_hash) != (expected, chain_hash):
-                        raise _Disagrees(f"folded events do not follow commit_ts {expected - 1}")
+                    compacted = decode_compacted_range(key, row)
+                    if (compacted.first, compacted.previous_hash) != (expected, chain_hash):
+                        raise _MismatchError(
+                            f"the trimmed events do not follow commit_ts {expected - 1}"
+                        )
                     if not self._rules.is_any:
-                        raise _Disagrees("events are missing, and no rule ever said so")
-                    self._folded += fold.last + 1 - fold.first
-                    expected, chain_hash = fold.last, fold.hash
+                        raise _MismatchError(
+                            "events are missing, and no retention rule was ever set"
+                        )
+                    self._trimmed_count += compacted.last + 1 - compacted.first
+                    expected, chain_hash = compacted.last, compacted.hash
                     continue
                 if key != u64(expected):
-                    raise _Disagrees(f"the event of commit_ts {expected} is not there")
+                    raise _MismatchError(f"the event of commit_ts {expected} is missing")
                 body = _body(row, expected, chain_hash)
                 chain_hash = row[:HASH_BYTES]
                 yield row, body, body.operations
             if expected != last:
                 expected += 1
-                raise _Disagrees(f"the chain ends before commit_ts {last}")
+                raise _MismatchError(f"the chain ends before commit_ts {last}")
             if chain_hash != head:
-                raise _Disagrees("the last event is not the one that the head of the chain names")
-        except _FOUND as fault:
+                raise _MismatchError("the last event does not match the head of the chain")
+        except _FAULTS as fault:
             self.fault = expected, str(fault)
 
     def events_of_agent(
-        self, namespace: str, levels: list[LineageSegment], after: int, last: int, head: bytes
+        self, namespace: str, segments: list[LineageSegment], after: int, last: int, head: bytes
     ) -> Iterator[Match]:
-        """Yields an agent's events until one does not fit between those beside it: see `fault`."""
-        scope = self._events.scope(namespace, levels, "")
+        """Yields an agent's events up to the first that breaks the chain, and sets `fault`."""
+        scope = self._events.scope(namespace, segments, "")
         at = before = 0
-        for commit_ts in chain(self._events.of_agent(levels, after + 1, last), [0]):
+        for commit_ts in chain(self._events.of_agent(segments, after + 1, last), [0]):
             try:
                 if before and commit_ts != before + 1:
                     at = min(before + 1, last)
@@ -163,7 +161,7 @@ class Verification:
                 previous = self._events.hash_at(commit_ts - 1)
                 row = self._events.row(commit_ts)
                 body = _body(row, commit_ts, previous)
-            except _FOUND as fault:
+            except _FAULTS as fault:
                 if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
                     continue
                 self.fault = at, str(fault)
@@ -171,44 +169,46 @@ class Verification:
             yield row, body, scope.operations(body)
 
     def _check_next(self, commit_ts: int, last: int, head: bytes) -> None:
-        """Checks that an event is the one on which the next was built."""
+        """Checks that the next event, or the head, links to this one."""
         if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
             return
         chain_hash = self._events.hash_at(commit_ts)
         if commit_ts == last:
             if chain_hash != head:
-                raise _Disagrees("the last event is not the one that the head of the chain names")
+                raise _MismatchError("the last event does not match the head of the chain")
             return
-        fold = compacted_range_at(self._rows, commit_ts + 1)
-        if fold is None:
+        compacted = compacted_range_at(self._rows, commit_ts + 1)
+        if compacted is None:
             _body(self._events.row(commit_ts + 1), commit_ts + 1, chain_hash)
-        elif fold.previous_hash != chain_hash:
-            raise _Disagrees(f"folded events do not follow commit_ts {commit_ts}")
+        elif compacted.previous_hash != chain_hash:
+            raise _MismatchError(f"the trimmed events do not follow commit_ts {commit_ts}")
 
-    # -- Records against events: all together
+    # -- Records against events: by sums
 
-    def _together(
+    def _by_sums(
         self,
         walk: Callable[[], Iterator[Match]],
-        levels: _Levels,
+        ranges: _Ranges,
         dense: Collection[bytes] = (),
     ) -> Iterator[VerifyRow | None]:
-        # Sums do not depend on order. The parts have 64 bits and are keyed with a secret (Python's
-        # hash of bytes is SipHash), so different records have equal sums once in 2**64 cases.
-        # Clarke et al., Incremental Multiset Hash Functions, 2003.
+        # Sums do not depend on order. The terms have 64 bits and are keyed with a secret (Python's
+        # hash of bytes is SipHash), so different records collide once in 2**64 cases. See Clarke et
+        # al., Incremental Multiset Hash Functions, 2003.
         secret = os.urandom(16)
         expected = actual = count = 0
         due = self._yield_point.due
-        # Each walk sees what was there when it began. So both begin now: what is trimmed while the
-        # first one lasts would make the sums differ.
-        records = self._listed_records(levels, dense)
+        # An iterator sees the rows as of its start. Start both now, or trimming during the first
+        # scan would make the sums differ.
+        records = self._listed_records(ranges, dense)
         records = chain(list(islice(records, 1)), records)
         for row, body, operations in walk():
             commit_ts, time_us = body.commit_ts, body.committed_at_us
             salted = body.level > 1
-            for one in operations:
-                header = codec.encode_record_header(one.kind, time_us, salted=salted)
-                expected += hash(secret + key_of_record(one, commit_ts) + header + one.digest)
+            for operation in operations:
+                header = codec.encode_record_header(operation.kind, time_us, salted=salted)
+                expected += hash(
+                    secret + key_of_record(operation, commit_ts) + header + operation.digest
+                )
             count += 1
             if due(len(row)):
                 self._confirm(row, commit_ts, count)
@@ -219,8 +219,8 @@ class Verification:
             unlisted: tuple[int, str] | None = None
             for key, row, listing in records:
                 if unlisted is None and (fault := listing.fault(key, row)):
-                    unlisted = record_place(key)[0], fault
-                if is_bare(row) and self._is_folded(key):
+                    unlisted = decode_record_suffix(key)[0], fault
+                if is_bare(row) and self._is_compacted(key):
                     actual += not self._rules.may_trim(key)
                     continue
                 kind = row[0]
@@ -228,7 +228,7 @@ class Verification:
                     accounted = self._erasures.account_for(key, row)
                     if not kind and accounted:
                         continue
-                    # An erased value that nobody erased makes the sums differ.
+                    # An erased value without an erasure makes the sums differ.
                     actual += bool(kind) and not accounted
                 elif is_trimmed(row):
                     actual += not self._rules.may_trim(key)
@@ -239,44 +239,44 @@ class Verification:
                 yield self._row(*(unlisted or (0, "")), True)
                 return
         self._begin()
-        yield from self._one_by_one(walk(), levels)
+        yield from self._one_by_one(walk(), ranges)
 
     def _listed_records(
-        self, levels: _Levels, dense: Collection[bytes]
+        self, ranges: _Ranges, dense: Collection[bytes]
     ) -> Iterator[tuple[bytes, bytes, Listing]]:
-        for level in levels:
-            prefix, _, last = level
+        for bounds in ranges:
+            prefix, _, last = bounds
             listing = Listing(self._rows, prefix, last, is_dense=prefix in dense)
-            for key, row in self._records([level]):
+            for key, row in self._records([bounds]):
                 yield key, row, listing
 
-    def _records(self, levels: _Levels) -> Iterator[Row]:
-        for prefix, since, last in levels:
+    def _records(self, ranges: _Ranges) -> Iterator[Row]:
+        for prefix, since, last in ranges:
             # Later commits sort first.
             first, end = record_key(b"", last), record_key(b"", since)
             for key, row in self._rows.forward(Table.RECORDS, prefix, prefix):
-                if first <= key[-PLACE_BYTES:] < end:
+                if first <= key[-SUFFIX_BYTES:] < end:
                     yield key, row
 
     # -- Records against events: one by one
 
     def _one_by_one(
-        self, walk: Iterator[Match], levels: _Levels | None = None
+        self, walk: Iterator[Match], ranges: _Ranges | None = None
     ) -> Iterator[VerifyRow | None]:
-        """levels: where to look for records without an event, too."""
+        """If `ranges` is given, also looks there for records without an event."""
         for row, body, operations in walk:
             size_bytes = len(row)
             try:
-                for one in operations:
-                    size_bytes += self._check_record(one, body)
-            except _FOUND as fault:
+                for operation in operations:
+                    size_bytes += self._check_record(operation, body)
+            except _FAULTS as fault:
                 yield self._row(body.commit_ts, str(fault))
                 return
             self._confirm(row, body.commit_ts, self._count + 1)
             if self._yield_point.due(size_bytes):
                 yield self._progress()
-        if self.fault is None and levels:
-            yield from self._find_stray(levels)
+        if self.fault is None and ranges:
+            yield from self._find_stray(ranges)
         if self.fault is None:
             yield self._row(finished=True)
         else:
@@ -287,43 +287,43 @@ class Verification:
         key = key_of_record(operation, body.commit_ts)
         row = self._rows.get(Table.RECORDS, key)
         version = f"version {operation.version} of key {operation.key!r}"
-        if (row is None or is_bare(row)) and self._is_folded(key):
-            return 0  # Since this walk began.
+        if (row is None or is_bare(row)) and self._is_compacted(key):
+            return 0  # Trimmed since this scan began.
         if row is None:
-            raise _Disagrees(f"{version} is not in the database")
+            raise _MismatchError(f"{version} is not in the database")
         salted = body.level > 1
         header = codec.encode_record_header(operation.kind, body.committed_at_us, salted=salted)
-        facts = codec.record_summary(row)
-        if facts[:_HEADER] != header:
-            raise _Disagrees(f"{version} is of another kind or time")
-        if facts[_HEADER:] != operation.digest:
-            raise _Disagrees(f"the value of {version} has another hash")
+        summary = codec.record_summary(row)
+        if summary[:_HEADER] != header:
+            raise _MismatchError(f"{version} has a different kind or timestamp than its event")
+        if summary[_HEADER:] != operation.digest:
+            raise _MismatchError(f"the value of {version} has the wrong hash")
         if is_trimmed(row) and not self._rules.may_trim(key):
-            raise _Disagrees(f"{version} is trimmed, and no rule ever said so")
+            raise _MismatchError(f"{version} is trimmed, and no retention rule covers it")
         if codec.is_erased(row) and not self._erasures.account_for(key, row):
-            raise _Disagrees(f"the value of {version} is erased, and no erasure names it")
+            raise _MismatchError(f"the value of {version} is erased, and no erasure covers it")
         return len(row)
 
-    def _find_stray(self, levels: _Levels) -> Iterator[VerifyRow | None]:
+    def _find_stray(self, ranges: _Ranges) -> Iterator[VerifyRow | None]:
         """Finds the first record without an event."""
-        found: tuple[int, int] | None = None
-        for key, row in self._records(levels):
-            commit_ts, version = record_place(key)
+        first: tuple[int, int] | None = None
+        for key, row in self._records(ranges):
+            commit_ts, version = decode_record_suffix(key)
             if (
-                (found is None or commit_ts < found[0])
+                (first is None or commit_ts < first[0])
                 and not self._has_event(key, commit_ts)
-                and not (self._is_folded(key) and self._rules.may_trim(key))
+                and not (self._is_compacted(key) and self._rules.may_trim(key))
                 and not self._erasures.account_for(key, row)
             ):
-                found = commit_ts, version
+                first = commit_ts, version
             if self._yield_point.due(len(row)):
                 yield self._progress()
-        if found is None:
+        if first is None:
             if not self._trims:
                 self.fault = self._through, "records and events do not add up; check again"
-            # Else some were trimmed between the two walks.
+            # Otherwise some were trimmed between the two scans.
         else:
-            commit_ts, version = found
+            commit_ts, version = first
             self.fault = commit_ts, f"there is a version {version} without an event"
 
     @property
@@ -331,22 +331,24 @@ class Verification:
         """Whether any history was trimmed by now."""
         return watermark_of(self._rows, EVERYTHING).events > 0
 
-    def _is_folded(self, key: bytes) -> bool:
+    def _is_compacted(self, key: bytes) -> bool:
         """Whether the event of a record was trimmed."""
-        return self._trims and compacted_range_at(self._rows, record_place(key)[0]) is not None
+        return (
+            self._trims and compacted_range_at(self._rows, decode_record_suffix(key)[0]) is not None
+        )
 
     def _has_event(self, key: bytes, commit_ts: int) -> bool:
         try:
             body = codec.decode_event(self._events.row(commit_ts))
-        except _FOUND:
-            # That event cannot be read, so nothing vouches for the record.
+        except _FAULTS:
+            # That event is unreadable, so the record cannot be verified.
             return False
-        return any(key_of_record(one, commit_ts) == key for one in body.operations)
+        return any(key_of_record(operation, commit_ts) == key for operation in body.operations)
 
     # -- Progress
 
     def _confirm(self, row: bytes, commit_ts: int, count: int) -> None:
-        """Notes that the first `count` events, up to this one, passed."""
+        """Records that the first `count` events, up to this one, passed."""
         self._count = count
         self._through, self._hash = commit_ts, row[:HASH_BYTES]
 
@@ -362,15 +364,17 @@ class Verification:
             bad_commit_ts,
             fault,
             finished or bool(fault),
-            self._folded,
+            self._trimmed_count,
         )
 
 
 def _body(row: bytes, commit_ts: int, previous: bytes) -> EventBody:
     """Decodes an event and checks that it follows the previous one."""
     if event_hash(previous, row[HASH_BYTES:]) != row[:HASH_BYTES]:
-        raise _Disagrees(f"the event of commit_ts {commit_ts} has another hash")
+        raise _MismatchError(f"the event of commit_ts {commit_ts} has the wrong hash")
     body = codec.decode_event(row)
     if body.commit_ts != commit_ts:
-        raise _Disagrees(f"the event of commit_ts {commit_ts} says it is {body.commit_ts}")
+        raise _MismatchError(
+            f"the event of commit_ts {commit_ts} contains commit_ts {body.commit_ts}"
+        )
     return body

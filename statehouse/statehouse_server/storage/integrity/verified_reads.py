@@ -1,70 +1,64 @@
-"""Checks what is read, so that nothing is served that was changed behind the node's back.
+"""Verified reads: never serve data that was tampered with on disk.
 
-The first time that an agent is read after the node started, its events must fit into the chain of
-hashes, and the lists by which its keys are found must say what these events say. From then on the
-node itself keeps the lists. Each value is compared with its event whenever it is read.
+On the first read of an agent after startup, its events are checked against the hash chain, and its
+key indexes against those events. From then on the node itself maintains the indexes. Each value is
+compared with its event on every read.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Generator, Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
-from statehouse_server.core.codec import HASH_BYTES, CodecError, event_hash
+from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import (
-    PLACE_BYTES,
+    SUFFIX_BYTES,
     Table,
     agent_key,
     agent_of,
+    decode_record_suffix,
     latest_key,
     names,
     record_key,
-    record_place,
     u64,
 )
 from statehouse_server.core.model import Kind
 from statehouse_server.storage.event_values import key_of_record
+from statehouse_server.storage.events import Events
 from statehouse_server.storage.integrity.verification import Verification
-from statehouse_server.storage.mvcc.lineage import next_removal
-from statehouse_server.storage.table_rows import MissingRowError, YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Generator, Iterable, Iterator
-
-    from statehouse_server.core.codec import Latest
-    from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 PROVEN_MAX: Final = 16 * 1024
 _KEYS_MAX: Final = 100_000
-"""Of an agent with more keys, all records are compared, which takes longer but no memory."""
+"""For an agent with more keys all records are scanned, which is slower but needs no memory."""
 _RECENT_MAX: Final = 16
 _COMMITS_MAX: Final = 256
 
 Names = tuple[str, str]
-"""The namespace of an agent, and its own."""
+"""An agent's namespace and id."""
 
-Lives = tuple[tuple[bytes, int], ...]
-"""An agent and those it was forked from, each with the removal before."""
+Generations = tuple[tuple[bytes, int], ...]
+"""An agent and its ancestors, each with the commit_ts after which its generation starts."""
 
-Proven = Lives | tuple[Lives, str]
-"""All of an agent, or one of its keys."""
+Proven = Generations | tuple[Generations, str]
+"""A verified agent, or one verified key of it."""
 
 
 class Known(NamedTuple):
-    """A commit that a client knows to have been made."""
+    """A commit that a client has seen."""
 
     commit_ts: int = 0
     chain_hash: bytes = b""
 
 
 class ReadVerifier:
-    """Checks what one view reads."""
+    """Verifies the reads of one view."""
 
     def __init__(
         self,
@@ -75,7 +69,7 @@ class ReadVerifier:
         last: int,
         head: bytes,
     ) -> None:
-        """proven: shared by all views of a store. head: the hash of the last commit."""
+        """`proven` is shared by all views of a store; `head` is the hash of the last commit."""
         self._rows = rows
         self._events = events
         self._lineage = lineage
@@ -83,33 +77,33 @@ class ReadVerifier:
         self._last = last
         self._head = head
         self._digests: dict[int, dict[bytes, bytes]] = {}
-        """By commit, and by the record that it made."""
+        """Expected record summaries, by commit_ts and record key."""
 
     # -- Before an agent is read
 
     def prove(self, agent: Names, keys: Collection[str], known: Known) -> Iterator[None]:
-        """Proves the lists of an agent's keys; yields None now and then.
+        """Verifies an agent's key indexes, yielding None periodically.
 
-        keys: all that will be read; empty: anything. Raises RequestError if something was changed.
+        If `keys` is not empty, only they will be read. Raises RequestError on a mismatch.
         """
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
-        levels = self._lineage.last_levels(*agent, self._last)
-        lives = tuple((level.agent, level.since) for level in levels)
+        segments = self._lineage.event_segments(*agent, self._last)
+        generations = tuple((segment.agent, segment.since) for segment in segments)
         proven = self._proven
-        if lives in proven or (keys and all((lives, key) in proven for key in keys)):
+        if generations in proven or (keys and all((generations, key) in proven for key in keys)):
             return
-        if len(levels) == 1 and self._are_recent(agent, levels, keys):
-            self._remember((lives, key) for key in keys)
+        if len(segments) == 1 and self._are_recent(agent, segments, keys):
+            self._remember((generations, key) for key in keys)
             return
-        if not (yield from self._are_listed(agent, levels)):
-            # Something is unusual: erased, trimmed, written meanwhile, or changed. This tells.
+        if not (yield from self._are_listed(agent, segments)):
+            # Erasure, trimming, a concurrent write or tampering: only a full check can tell.
             checks = Verification(self._events, self._rows)
             for row in checks.agent(self._lineage, agent, self._last, self._head):
                 if row is not None and row.fault:
                     raise _rewritten(agent[1], row.bad_commit_ts, row.fault)
                 yield None
-        self._remember([lives])
+        self._remember([generations])
 
     def _remember(self, proven: Iterable[Proven]) -> None:
         if len(self._proven) >= PROVEN_MAX:
@@ -117,9 +111,9 @@ class ReadVerifier:
         self._proven.update(proven)
 
     def _are_recent(
-        self, agent: Names, levels: list[LineageSegment], keys: Collection[str]
+        self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
     ) -> bool:
-        """Whether the agent's last few events prove these keys, so that no others are looked at."""
+        """Whether the agent's last few events verify these keys, making a full check needless."""
         listed: dict[bytes, Latest] = {}
         for name in keys:
             key = latest_key(*agent, name)
@@ -128,120 +122,124 @@ class ReadVerifier:
                 return False
             listed[key] = codec.decode_latest(row)
         first = min((latest[1] for latest in listed.values()), default=0)
-        events = self._events.of_agent(levels, first, self._last)
+        events = self._events.of_agent(segments, first, self._last)
         if not first or len(list(islice(events, _RECENT_MAX + 1))) > _RECENT_MAX:
             return False
         newest: dict[bytes, Latest] = {}
-        if not all(self._newest(agent, levels, first - 1, newest)):
+        if not all(self._newest(agent, segments, first - 1, newest)):
             return False
         return all(newest.get(key) == latest for key, latest in listed.items())
 
     def _newest(
-        self, agent: Names, levels: list[LineageSegment], after: int, newest: dict[bytes, Latest]
+        self, agent: Names, segments: list[LineageSegment], after: int, newest: dict[bytes, Latest]
     ) -> Iterator[bool]:
-        """Notes the last version of each key that events tell of.
+        """Collects each key's last version according to the events into `newest`.
 
-        Yields for each operation whether its version follows the one before.
+        Yields for each operation whether its version follows the previous one.
         """
         checks = Verification(self._events, self._rows)
-        events = checks.events_of_agent(agent[0], levels, after, self._last, self._head)
+        events = checks.events_of_agent(agent[0], segments, after, self._last, self._head)
         for _, body, operations in events:
-            for one in operations:
-                key = latest_key(one.namespace, one.agent_id, one.key)
-                is_next = key not in newest or one.version == newest[key][0] + 1
-                newest[key] = one.version, body.commit_ts, one.kind, body.committed_at_us
+            for operation in operations:
+                key = latest_key(operation.namespace, operation.agent_id, operation.key)
+                is_next = key not in newest or operation.version == newest[key][0] + 1
+                newest[key] = (
+                    operation.version,
+                    body.commit_ts,
+                    operation.kind,
+                    body.committed_at_us,
+                )
                 yield is_next
         if checks.fault is not None:
             raise _rewritten(agent[1], *checks.fault)
 
     def _are_listed(
-        self, agent: Names, levels: list[LineageSegment]
+        self, agent: Names, segments: list[LineageSegment]
     ) -> Generator[None, None, bool]:
-        """Whether the lists say what the events of an agent say."""
+        """Whether the key indexes match the agent's events."""
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due
-        for is_next in self._newest(agent, levels, 0, newest):
+        for is_next in self._newest(agent, segments, 0, newest):
             if not is_next or len(newest) > _KEYS_MAX:
                 return False
             if due():
                 yield
-        for level in levels:
+        for segment in segments:
             live = set()
-            for key, _ in self._rows.forward(Table.LIVE, level.agent, level.agent):
+            for key, _ in self._rows.forward(Table.LIVE, segment.agent, segment.agent):
                 live.add(key)
                 if due():
                     yield
-            for key, row in self._rows.forward(Table.LATEST, level.agent, level.agent):
-                latest, told = codec.decode_latest(row), newest.pop(key, None)
+            for key, row in self._rows.forward(Table.LATEST, segment.agent, segment.agent):
+                latest, expected = codec.decode_latest(row), newest.pop(key, None)
                 if due():
                     yield
-                if key == level.agent:
+                if key == segment.agent:
                     continue
-                if latest[1] > level.through:
-                    is_right = told is None or told[0] < latest[0]
-                elif latest[1] <= level.since:
-                    is_right = told is None
+                if latest[1] > segment.through:
+                    matches = expected is None or expected[0] < latest[0]
+                elif latest[1] <= segment.since:
+                    matches = expected is None
                 else:
-                    is_right = told == latest and (key in live) == (latest[2] != _TOMBSTONE)
-                if not is_right:
+                    matches = expected == latest and (key in live) == (latest[2] != _TOMBSTONE)
+                if not matches:
                     return False
         return not newest
 
     def _check_known(self, agent: bytes, known: Known) -> None:
-        """Checks that history holds a commit, and lists it among the agent's if it wrote there."""
+        """Checks that the history contains a commit, and that the agent's index lists it."""
         commit_ts, agent_id = known.commit_ts, names(agent)[-1]
         if commit_ts > self._last:
-            fault = f"history ends at commit_ts {self._last}, and it had come to {commit_ts}"
+            fault = f"history ends at commit_ts {self._last}, but the client has seen {commit_ts}"
             raise _rewritten(agent_id, self._last + 1, fault)
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if (row is None or is_compacted_range(row)) and self._is_folded(commit_ts):
+        if (row is None or is_compacted_range(row)) and self._is_compacted(commit_ts):
             return
         if row is None or row[:HASH_BYTES] != known.chain_hash:
-            raise _rewritten(agent_id, commit_ts, "it is another commit than the client knows")
-        if any(one.startswith(agent) for one in self._digests_of(commit_ts)) and not self._rows.get(
+            raise _rewritten(
+                agent_id, commit_ts, "it differs from the commit that the client has seen"
+            )
+        if any(key.startswith(agent) for key in self._digests_of(commit_ts)) and not self._rows.get(
             Table.AGENT_EVENTS, agent + u64(commit_ts)
         ):
             raise _rewritten(agent_id, commit_ts, "it is not listed among the agent's commits")
 
-    # -- What is read
+    # -- During reads
 
     def check_value(self, record: bytes, row: bytes) -> None:
-        """Compares a value, by its record, with the event that wrote it; raises RequestError."""
-        commit_ts, version = record_place(record)
+        """Compares a record with the event that wrote it. Raises RequestError."""
+        commit_ts, version = decode_record_suffix(record)
         if self._digests_of(commit_ts).get(record) != codec.record_summary(
             row
-        ) and not self._is_folded(commit_ts):
+        ) and not self._is_compacted(commit_ts):
             fault = f"version {version} of key {{}} is not what was committed"
-            raise _rewritten_key(record[:-PLACE_BYTES], commit_ts, fault)
+            raise _rewritten_key(record[:-SUFFIX_BYTES], commit_ts, fault)
 
-    def check_place(self, key: bytes, at: int, version: int) -> None:
-        """Checks that a key has no later version up to `at`; raises RequestError if it was cut out.
-
-        version: the one that was found; 0: none.
-        """
-        life = self._lineage.life(agent_of(key), self._last)
-        # Versions leave no gap, but where some are trimmed or belong to other lives.
-        if self._lineage.trims or life is None or life.removed_at:
+    def check_latest(self, key: bytes, at: int, version: int) -> None:
+        """Checks that `version` (0 for none) is the key's latest at `at`. Raises RequestError."""
+        generation = self._lineage.generation_at(agent_of(key), self._last)
+        # Versions are consecutive unless history was trimmed or the name was reused.
+        if self._lineage.trims or generation is None or generation.removed_at:
             return
-        if not version and life.parent_id is not None:
+        if not version and generation.parent_id is not None:
             return
-        # Read first: a version that is written now is then found as a later one.
+        # Read this first, so that a concurrently written version is found as a later one.
         row = self._rows.get(Table.LATEST, key)
         later = self._rows.last(Table.RECORDS, record_key(key, at))
-        if later is not None and later[0][:-PLACE_BYTES] == key:
-            expected = record_place(later[0])[1] - 1
+        if later is not None and later[0][:-SUFFIX_BYTES] == key:
+            expected = decode_record_suffix(later[0])[1] - 1
         else:
             expected = 0 if row is None else codec.decode_latest(row)[0]
-        # Versions leap where another life of the agent has begun since.
+        # Versions skip numbers if a new generation has started since.
         if version != expected and not next_removal(self._rows, agent_of(key), self._last):
             raise _rewritten_key(key, at, f"version {expected} of key {{}} is missing")
 
     def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError:
-        """The refusal to read a version that is listed and not there."""
+        """Returns the error for an indexed version whose record is missing."""
         return _rewritten_key(key, commit_ts, f"version {version} of key {{}} is missing")
 
     def _digests_of(self, commit_ts: int) -> dict[bytes, bytes]:
-        """The records that a commit made, each with what its row must say; none if forged."""
+        """Returns the expected summary of each record of a commit; empty if it is forged."""
         digests = self._digests.get(commit_ts)
         if digests is None:
             if len(self._digests) == _COMMITS_MAX:
@@ -255,23 +253,24 @@ class ReadVerifier:
             body = codec.decode_event(row)
         except (CodecError, MissingRowError):
             return {}
-        fold = self._lineage.trims and compacted_range_at(self._rows, commit_ts - 1)
-        if not fold:
+        compacted = self._lineage.trims and compacted_range_at(self._rows, commit_ts - 1)
+        if not compacted:
             before = self._events.hash_at(commit_ts - 1)
             if event_hash(before, row[HASH_BYTES:]) != row[:HASH_BYTES]:
                 return {}
         time_us, salted, header = body.committed_at_us, body.level > 1, codec.encode_record_header
         return {
-            key_of_record(one, commit_ts): header(one.kind, time_us, salted=salted) + one.digest
-            for one in body.operations
+            key_of_record(operation, commit_ts): header(operation.kind, time_us, salted=salted)
+            + operation.digest
+            for operation in body.operations
         }
 
-    def _is_folded(self, commit_ts: int) -> bool:
+    def _is_compacted(self, commit_ts: int) -> bool:
         return self._lineage.trims and compacted_range_at(self._rows, commit_ts) is not None
 
 
 def _rewritten_key(key: bytes, commit_ts: int, fault: str) -> RequestError:
-    """fault: with braces where the name of the key belongs."""
+    """`fault` contains {} in place of the key's name."""
     _, agent_id, name = names(key)
     return _rewritten(agent_id, commit_ts, fault.replace("{}", repr(name)))
 
@@ -279,7 +278,7 @@ def _rewritten_key(key: bytes, commit_ts: int, fault: str) -> RequestError:
 def _rewritten(agent_id: str, commit_ts: int, fault: str) -> RequestError:
     return RequestError(
         Reason.REWRITTEN,
-        f"what this node stores of agent {agent_id!r} was changed, at commit_ts {commit_ts}: "
-        f"{fault}; `statehousectl verify` tells which nodes are sound: replace this one",
+        f"this node's data of agent {agent_id!r} was altered at commit_ts {commit_ts}: {fault}; "
+        "run `statehousectl verify` to find the intact nodes, and replace this one",
         earliest=commit_ts,
     )

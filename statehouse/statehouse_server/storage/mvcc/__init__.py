@@ -1,1 +1,1 @@
-"""Finds the keys of an agent, with those that a fork inherits."""
+"""Multi-version reads of an agent's keys, including those that a fork inherits."""

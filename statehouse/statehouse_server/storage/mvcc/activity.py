@@ -1,16 +1,20 @@
-"""Tells how active agents and runs are: which of them last, and how often an agent was when."""
+"""Reports which agents and runs were active last, and how many events an agent had over time."""
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import structs
 
 from statehouse_server.core import system_records
 from statehouse_server.core.codec import OMITTED
 from statehouse_server.core.keys import Table, agent_key, number_of, run_key, u64
-from statehouse_server.core.query_results import ActiveAgent, ActiveRun
+from statehouse_server.core.model import Event
+from statehouse_server.core.query_results import ActiveAgent, ActiveRun, AgentRow, NextPage
+from statehouse_server.storage.events import Events
+from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.recent import (
     RUN_EVENTS_MAX,
@@ -19,16 +23,8 @@ from statehouse_server.storage.mvcc.recent import (
     RunNames,
     latest_first,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
-
-    from statehouse_server.core.model import Event
-    from statehouse_server.core.query_results import AgentRow, NextPage
-    from statehouse_server.storage.events import Events
-    from statehouse_server.storage.mvcc.lineage import Lineage
-    from statehouse_server.storage.mvcc.records import Records
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.mvcc.records import Records
+from statehouse_server.storage.table_rows import Rows
 
 _OPERATIONS_SHOWN: Final = 10
 _RUN_AGENTS_SHOWN: Final = 10
@@ -52,7 +48,7 @@ class Activity:
     ) -> Iterator[ActiveAgent | NextPage | None]:
         """Yields the agents whose last commit is before `before`, the latest first.
 
-        Those with `delimiter` behind the prefix count as one folder; "": there are none.
+        Agents with a non-empty `delimiter` after the prefix are grouped into folders.
         """
         names = AgentNames(self._rows, self._lineage, self._last, namespace, prefix, delimiter)
         events = self._events.every(1, before - 1, newest_first=True)
@@ -72,12 +68,12 @@ class Activity:
     ) -> Iterator[ActiveRun | NextPage | None]:
         """Yields the runs whose last commit is before `before`, the latest first.
 
-        agent_id: only by what they wrote to this agent. prefix: of the run's id.
+        `prefix` filters run ids. With `agent_id`, only commits to that agent are considered.
         """
         names = RunNames(self._rows, self._last, namespace, agent_id, prefix)
         if agent_id:
-            levels = self._lineage.last_levels(namespace, agent_id, self._last)
-            events = self._events.walk_agent(levels, 1, before - 1, newest_first=True)
+            segments = self._lineage.event_segments(namespace, agent_id, self._last)
+            events = self._events.walk_agent(segments, 1, before - 1, newest_first=True)
         else:
             events = self._events.every(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit):
@@ -89,41 +85,45 @@ class Activity:
     def live_agents(
         self, namespace: str, agents: Iterable[AgentRow | None]
     ) -> Iterator[AgentRow | None]:
-        """Yields those of the agents of which any key holds a value."""
+        """Yields the agents that have at least one key with a value."""
         for row in agents:
             if row is None or (yield from self._is_live(namespace, row.agent_id)):
                 yield row
 
     def ends(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
-        """Returns the first commit_ts of an agent's life at `at`, and the last up to then; 0: none.
+        """Returns the first and last commit_ts up to `at` of the agent's generation, or zeros.
 
-        They may be of its ancestors.
+        They may belong to its ancestors.
         """
-        levels = self._lineage.last_levels(namespace, agent_id, at)
-        first = next(self._events.of_agent(levels, 1, at), 0)
-        return first, next(self._events.of_agent(levels, 1, at, True), 0)
+        segments = self._lineage.event_segments(namespace, agent_id, at)
+        first = next(self._events.of_agent(segments, 1, at), 0)
+        return first, next(self._events.of_agent(segments, 1, at, True), 0)
 
     def counts(self, namespace: str, agent_id: str, points: Sequence[int]) -> Iterator[int]:
-        """Yields how many events an agent has up to each point, ancestors' included.
+        """Yields the agent's event count at each point, including its ancestors' events.
 
-        Of the life that it has at the last point. Each costs one seek.
+        Counts the generation at the last point. Each point costs one seek.
         """
         if not points:
             return
         at = min(points[-1], self._last)
-        stretches = []
+        spans = []
         before = 0
-        for level in reversed(self._lineage.last_levels(namespace, agent_id, at)):
-            first = self._rows.first(Table.AGENT_EVENTS, level.agent + u64(level.since + 1))
-            if first is None or first[0][:-8] != level.agent or number_of(first[0]) > level.through:
+        for segment in reversed(self._lineage.event_segments(namespace, agent_id, at)):
+            first = self._rows.first(Table.AGENT_EVENTS, segment.agent + u64(segment.since + 1))
+            if (
+                first is None
+                or first[0][:-8] != segment.agent
+                or number_of(first[0]) > segment.through
+            ):
                 continue
-            # A name that was used before goes on counting from there.
+            # Event numbers continue across generations.
             offset = number_of(first[1]) - 1 - before
-            stretches.append((level.agent, number_of(first[0]), level.through, offset))
-            before = self._number(level.agent, level.through) - offset
-        stretches.reverse()
+            spans.append((segment.agent, number_of(first[0]), segment.through, offset))
+            before = self._number(segment.agent, segment.through) - offset
+        spans.reverse()
         for point in points:
-            begun = (one for one in stretches if one[1] <= point)
+            begun = (span for span in spans if span[1] <= point)
             agent, _, through, offset = next(begun, (b"", 0, 0, 0))
             yield self._number(agent, min(point, through)) - offset if agent else 0
 
@@ -135,14 +135,18 @@ class Activity:
         self, namespace: str, agent_id: str, last: Event
     ) -> Generator[None, None, ActiveAgent]:
         is_live = yield from self._is_live(namespace, agent_id)
-        life = self._lineage.life(agent_key(namespace, agent_id), self._last)
+        generation = self._lineage.generation_at(agent_key(namespace, agent_id), self._last)
         (events,) = self.counts(namespace, agent_id, [self._last])
-        first, parent_id = (0, "") if life is None else (life.first_commit_ts, life.parent_id or "")
+        first, parent_id = (
+            (0, "")
+            if generation is None
+            else (generation.first_commit_ts, generation.parent_id or "")
+        )
         return ActiveAgent(agent_id, last, 0, is_live, events, first, parent_id)
 
     def _is_live(self, namespace: str, agent_id: str) -> Generator[None, None, bool]:
-        for found in self._records.live(namespace, agent_id, _ALL_KEYS, self._last):
-            if found is not None:
+        for entry in self._records.live(namespace, agent_id, _ALL_KEYS, self._last):
+            if entry is not None:
                 return True
             yield None
         return False

@@ -1,73 +1,68 @@
 """Applies erasures to the events of one replay.
 
-A fork's events include its ancestors', so they need the fork's masks (core/erasures.py). And a
-reader that was given a value must also be given its erasure, even if an ancestor committed that
-after the fork began. Erasures that cannot affect the reader are left out: they would disclose the
-names of keys that it may not read.
+A fork's events include its ancestors', so they need the fork's masks (core/erasures.py). A reader
+that received a value must also receive its erasure, even if an ancestor committed that after the
+fork point. Erasures that cannot affect the reader are left out: they would disclose the names of
+keys that it may not read.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Final
 
 from msgspec import structs
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.erasures import erasures_of
-from statehouse_server.core.keys import Table, record_key, record_place, terminated
-from statehouse_server.core.model import Kind, Record
-from statehouse_server.storage.table_rows import YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
-
-    from statehouse_server.core.model import Event, EventOperationRow
-    from statehouse_server.storage.mvcc.lineage import LineageSegment
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.core.keys import Table, decode_record_suffix, record_key, terminated
+from statehouse_server.core.model import Event, EventOperationRow, Kind, Record
+from statehouse_server.storage.mvcc.lineage import LineageSegment
+from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
 def later_erasures(
-    rows: Rows, levels: Sequence[LineageSegment], first: int, last: int
+    rows: Rows, segments: Sequence[LineageSegment], first: int, last: int
 ) -> dict[int, int]:
-    """Finds the erasures from first to last that ancestors committed after the fork left them.
+    """Finds the erasures from first to last that ancestors committed after the fork point.
 
-    Returns the index of the ancestor's level by the erasure's commit_ts.
+    Returns the index of the ancestor's segment by the erasure's commit_ts.
     """
-    found: dict[int, int] = {}
-    # A reused name can have two levels; the nearer one accounts for all that follows its start.
-    ends = {level.agent: level.since for level in levels[:1]}
-    for index, level in enumerate(levels[1:], 1):
+    indexes: dict[int, int] = {}
+    # A reused name can have two segments; the nearer one covers everything after its start.
+    ends = {segment.agent: segment.since for segment in segments[:1]}
+    for index, segment in enumerate(segments[1:], 1):
         # A fork point can precede the parent's generation, and so can the erasures after it.
-        after = max(first - 1, level.through, level.since)
-        end = min(last, ends.get(level.agent, last))
-        ends[level.agent] = level.since
-        for erasure in erasures_of(rows, level.agent, after, end):
-            found[erasure.commit_ts] = index
-    return found
+        after = max(first - 1, segment.through, segment.since)
+        end = min(last, ends.get(segment.agent, last))
+        ends[segment.agent] = segment.since
+        for erasure in erasures_of(rows, segment.agent, after, end):
+            indexes[erasure.commit_ts] = index
+    return indexes
 
 
 def with_erasures(
     rows: Rows,
     events: Iterable[Event | None],
-    levels: Sequence[LineageSegment],
+    segments: Sequence[LineageSegment],
     later: dict[int, int],
     prefix: str,
 ) -> Iterator[Event | None]:
     """Masks inherited values, and leaves out the erasures that do not affect the reader.
 
-    later: the result of `later_erasures`. prefix: of the keys that the reader follows.
+    `later` is the result of `later_erasures`; `prefix` is the reader's key prefix.
     """
-    has_masks = any(level.mask for level in levels)
+    has_masks = any(segment.mask for segment in segments)
     yield_point = YieldPoint()
     for event in events:
         if event is None or not event.rows or event.rows[0].key != system_records.ERASED:
-            yield masked_event(event, levels) if event is not None and has_masks else event
+            yield masked_event(event, segments) if event is not None and has_masks else event
             continue
         erasure = _within(system_records.erasure_of(event.values[0]), prefix)
         index = later.get(event.commit_ts)
-        ancestors = () if index is None else levels[index:]
+        ancestors = () if index is None else segments[index:]
         if erasure is not None and not ancestors:
             yield event
         elif erasure is not None and (
@@ -78,9 +73,9 @@ def with_erasures(
             yield None
 
 
-def masked_event(event: Event, levels: Sequence[LineageSegment]) -> Event:
-    """Returns an event without the values that an agent with these levels may no longer read."""
-    hidden = [_is_masked_write(row, event.commit_ts, levels) for row in event.rows]
+def masked_event(event: Event, segments: Sequence[LineageSegment]) -> Event:
+    """Returns an event without the values that these segments mask."""
+    hidden = [_is_masked_write(row, event.commit_ts, segments) for row in event.rows]
     if any(hidden):
         values = zip(hidden, event.values, strict=True)
         salts = zip(hidden, event.salts, strict=False)
@@ -91,36 +86,38 @@ def masked_event(event: Event, levels: Sequence[LineageSegment]) -> Event:
         )
     if event.context is None or not event.context.before:
         return event
-    before = [record and _masked_record(record, levels) for record in event.context.before]
+    before = [record and _masked_record(record, segments) for record in event.context.before]
     return structs.replace(event, context=structs.replace(event.context, before=before))
 
 
-def _level_at(levels: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
-    """The level that a commit belongs to, if it belongs to any."""
-    return next((level for level in reversed(levels) if commit_ts <= level.through), levels[0])
-
-
-def _is_masked_write(
-    row: EventOperationRow, commit_ts: int, levels: Sequence[LineageSegment]
-) -> bool:
-    level = _level_at(levels, commit_ts)
-    return (
-        row.kind != _TOMBSTONE
-        and level.agent == terminated(row.namespace) + terminated(row.agent_id)
-        and level.mask.covers(terminated(row.key), commit_ts)
+def _segment_at(segments: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
+    """Returns the segment that a commit belongs to, if it belongs to any."""
+    return next(
+        (segment for segment in reversed(segments) if commit_ts <= segment.through), segments[0]
     )
 
 
-def _masked_record(record: Record, levels: Sequence[LineageSegment]) -> Record:
-    mask = _level_at(levels, record.commit_ts).mask
+def _is_masked_write(
+    row: EventOperationRow, commit_ts: int, segments: Sequence[LineageSegment]
+) -> bool:
+    segment = _segment_at(segments, commit_ts)
+    return (
+        row.kind != _TOMBSTONE
+        and segment.agent == terminated(row.namespace) + terminated(row.agent_id)
+        and segment.mask.covers(terminated(row.key), commit_ts)
+    )
+
+
+def _masked_record(record: Record, segments: Sequence[LineageSegment]) -> Record:
+    mask = _segment_at(segments, record.commit_ts).mask
     if record.kind == _TOMBSTONE or not mask.covers(terminated(record.key), record.commit_ts):
         return record
-    place = record.version, record.commit_ts, record.committed_at_us
-    return Record(record.key, _TOMBSTONE, b"", *place, erased=True)
+    position = record.version, record.commit_ts, record.committed_at_us
+    return Record(record.key, _TOMBSTONE, b"", *position, erased=True)
 
 
 def _within(erasure: system_records.Erasure, prefix: str) -> system_records.Erasure | None:
-    """Narrows an erasure to the keys with a prefix; None: it covers none of them."""
+    """Narrows an erasure to the keys with a prefix; None if it covers none of them."""
     if (erasure.key or erasure.prefix).startswith(prefix):
         return erasure
     if not erasure.key and prefix.startswith(erasure.prefix):
@@ -131,17 +128,21 @@ def _within(erasure: system_records.Erasure, prefix: str) -> system_records.Eras
 def _covers_any(
     rows: Rows,
     erasure: system_records.Erasure,
-    levels: Sequence[LineageSegment],
+    segments: Sequence[LineageSegment],
     yield_point: YieldPoint,
 ) -> Generator[None, None, bool]:
-    """Returns whether an erasure covers a version of these levels; yields during a long scan."""
-    for level in levels:
-        last = min(level.through, erasure.before - 1) if erasure.before else level.through
-        inside = level.agent + erasure.stored_prefix
-        start = inside if erasure.stored_prefix else inside + b"\x01"
-        for key, _ in rows.forward(Table.LATEST, start, inside):
-            found = rows.first(Table.RECORDS, record_key(key, last))
-            if found and found[0].startswith(key) and record_place(found[0])[0] > level.since:
+    """Returns whether an erasure covers a version in these segments; yields while scanning."""
+    for segment in segments:
+        last = min(segment.through, erasure.before - 1) if erasure.before else segment.through
+        key_prefix = segment.agent + erasure.stored_prefix
+        start = key_prefix if erasure.stored_prefix else key_prefix + b"\x01"
+        for key, _ in rows.forward(Table.LATEST, start, key_prefix):
+            entry = rows.first(Table.RECORDS, record_key(key, last))
+            if (
+                entry
+                and entry[0].startswith(key)
+                and decode_record_suffix(entry[0])[0] > segment.since
+            ):
                 return True
             if yield_point.due():
                 yield None

@@ -1,47 +1,41 @@
-"""Finds what an erasure would cover, and which related agents hold values under the same keys.
+"""Finds what an erasure would cover, and which related agents have values under the same keys.
 
-Forks and merges copy values between agents, and the record says which agents those were. It does
-not say which values an application derived from which, so every value that a related agent stores
-under the selected keys counts as a possible copy.
+Forks and merges copy values between agents, and the history records which agents were involved. It
+does not record which values an application derived from which, so every value that a related agent
+stores under the selected keys is reported as a possible copy.
 
-Long walks yield None now and then, so that other calls can run.
+Long scans yield None periodically, so that other calls can run.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse_server.core import codec, generations, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
-from statehouse_server.core.erasures import NO_MASK
+from statehouse_server.core.erasures import NO_MASK, Mask
+from statehouse_server.core.generations import AgentGeneration
 from statehouse_server.core.keys import (
-    PLACE_BYTES,
+    SUFFIX_BYTES,
     Table,
     agent_key,
+    decode_record_suffix,
     escaped,
     last_name,
     names,
     number_of,
-    record_place,
 )
 from statehouse_server.core.model import Kind
 from statehouse_server.core.query_results import ErasureRow
-from statehouse_server.storage.mvcc.lineage import LineageSegment, next_removal
-from statehouse_server.storage.table_rows import YieldPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Sequence
-
-    from statehouse_server.core.erasures import Mask
-    from statehouse_server.core.generations import AgentGeneration
-    from statehouse_server.storage.mvcc.lineage import Lineage
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 RELATED_MAX: Final = 10_000
-"""The most related agents that one preview looks at."""
+"""The most related agents that one preview examines."""
 _KEYS_SHOWN: Final = 100
 _COPY_KEYS_SHOWN: Final = 5
 _WITHOUT_VALUE: Final = (Kind.TOMBSTONE.value, codec.TRIMMED)
@@ -49,14 +43,14 @@ _MERGE_LABEL: Final = escaped(system_records.LABEL + MERGED)
 
 
 class _Generation(NamedTuple):
-    facts: AgentGeneration
+    generation: AgentGeneration
     last: int
     """Its last commit_ts."""
 
 
 @dataclass(slots=True)
 class _Count:
-    """Versions that hold a value, added in the order of their keys."""
+    """Counts versions with a value, which must be added in key order."""
 
     shown: int
     keys: list[str] = field(default_factory=list)
@@ -91,30 +85,30 @@ class ErasurePreview:
         self._prefix = erasure.stored_prefix
         self._before = erasure.before or last + 1
         self._due = YieldPoint().due
-        self._is_cut_short = False
+        self._is_truncated = False
 
     def run(self, agent_id: str, sees: Callable[[str], bool]) -> Iterator[ErasureRow | None]:
         """Yields a row for each fork and each agent with copies, then one for the agent itself.
 
-        sees: whether the caller may read an agent; others only make the result incomplete.
+        `sees` returns whether the caller may read an agent; others only mark the result incomplete.
         """
         ancestors = self._ancestors(agent_id)
         forks = yield from self._forks(agent_id)
         merged = yield from self._merged(agent_id)
         if self._lineage.trims:
             merged |= yield from self._unpinned_targets(agent_id, ancestors)
-        related = {name: ("ancestor", levels) for name, levels in ancestors.items()}
+        related = {name: ("ancestor", segments) for name, segments in ancestors.items()}
         related |= {name: ("merge", [self._whole(name)]) for name in sorted(merged)}
-        for name, levels in forks.items():
-            related[name] = "fork", [self._whole(name)] if related.pop(name, None) else levels
+        for name, segments in forks.items():
+            related[name] = "fork", [self._whole(name)] if related.pop(name, None) else segments
         is_hidden = False
-        for name, (relation, levels) in related.items():
+        for name, (relation, segments) in related.items():
             if relation != "ancestor" and not sees(name):
-                # Whatever it holds: otherwise the caller could probe its key names by prefix.
+                # Regardless of its contents, or the caller could probe its key names by prefix.
                 is_hidden = True
                 continue
             before = self._before if relation == "ancestor" else self._last + 1
-            count = yield from self._count(levels, 1, before, _COPY_KEYS_SHOWN, masks=False)
+            count = yield from self._count(segments, 1, before, _COPY_KEYS_SHOWN, masks=False)
             if not sees(name):
                 is_hidden = is_hidden or count.key_count > 0
             elif count.key_count or relation == "fork":
@@ -125,14 +119,14 @@ class ErasurePreview:
             newer = yield from self._count(own, self._before, self._last + 1, _COPY_KEYS_SHOWN)
             if newer.key_count:
                 yield self._row(agent_id, "newer", newer)
-        inherited = [level for levels in ancestors.values() for level in levels]
+        inherited = [segment for segments in ancestors.values() for segment in segments]
         covered = yield from self._count(own + inherited, 1, self._before, _KEYS_SHOWN)
         found = yield from self._ever_had(own[0], inherited)
-        incomplete = is_hidden or self._is_cut_short
+        incomplete = is_hidden or self._is_truncated
         yield self._row(agent_id, "self", covered, found=found, incomplete=incomplete)
 
     def _row(self, agent_id: str, relation: str, count: _Count, **flags: bool) -> ErasureRow:
-        removed = self._lineage.life(self._key(agent_id), self._last) is None
+        removed = self._lineage.generation_at(self._key(agent_id), self._last) is None
         keys = tuple(count.keys)
         return ErasureRow(
             agent_id, relation, count.key_count, count.version_count, keys, removed, **flags
@@ -142,79 +136,83 @@ class ErasurePreview:
         return agent_key(self._namespace, agent_id)
 
     def _whole(self, agent_id: str) -> LineageSegment:
-        """A level with all generations of an agent."""
+        """Returns a segment that spans all generations of an agent."""
         return LineageSegment(agent_id, self._key(agent_id), self._last)
 
     # -- Related agents
 
     def _generations(self, agent_id: str) -> list[_Generation]:
         agent = self._key(agent_id)
-        found = [
+        ended = [
             _Generation(generations.decode_agent(row), number_of(key))
             for key, row in self._rows.forward(Table.LIVES, agent, agent)
             if number_of(key) <= self._last
         ]
-        current = self._lineage.life(agent, self._last)
-        return found if current is None else [*found, _Generation(current, self._last)]
+        current = self._lineage.generation_at(agent, self._last)
+        return ended if current is None else [*ended, _Generation(current, self._last)]
 
     def _ancestors(self, agent_id: str) -> dict[str, list[LineageSegment]]:
-        """The levels that any generation of the agent inherits, by ancestor."""
-        found: dict[str, list[LineageSegment]] = {}
-        for facts, _ in self._generations(agent_id):
-            for level in self._lineage.ancestors(self._namespace, agent_id, facts.first_commit_ts):
-                if level.agent_id != agent_id:
-                    found.setdefault(level.agent_id, []).append(level)
-        return found
+        """The segments that any generation of the agent inherits, by ancestor."""
+        by_name: dict[str, list[LineageSegment]] = {}
+        for generation, _ in self._generations(agent_id):
+            for segment in self._lineage.ancestors(
+                self._namespace, agent_id, generation.first_commit_ts
+            ):
+                if segment.agent_id != agent_id:
+                    by_name.setdefault(segment.agent_id, []).append(segment)
+        return by_name
 
     def _forks(self, agent_id: str) -> Generator[None, None, dict[str, list[LineageSegment]]]:
         """The generations that descend from the agent, by name, parents before their forks."""
-        found: dict[str, list[LineageSegment]] = {}
+        by_name: dict[str, list[LineageSegment]] = {}
         parents = deque([self._whole(agent_id)])
-        room = RELATED_MAX
+        remaining = RELATED_MAX
         while parents:
             parent = parents.popleft()
             for key, row in self._rows.forward(Table.FORKS, parent.agent, parent.agent):
                 fork = self._fork(row.decode(), number_of(key), parent)
                 if fork is not None and fork.agent_id != agent_id:
-                    if not room:
-                        self._is_cut_short = True
-                        return found
-                    room -= 1
-                    found.setdefault(fork.agent_id, []).append(fork)
+                    if not remaining:
+                        self._is_truncated = True
+                        return by_name
+                    remaining -= 1
+                    by_name.setdefault(fork.agent_id, []).append(fork)
                     parents.append(fork)
                 if self._due():
                     yield
-        return found
+        return by_name
 
     def _fork(self, agent_id: str, forked_at: int, parent: LineageSegment) -> LineageSegment | None:
-        """The generation that began at `forked_at`, if it is a fork of this level."""
+        """The generation created at `forked_at`, if it is a fork of `parent`."""
         agent = self._key(agent_id)
-        facts = self._lineage.life(agent, forked_at) if forked_at <= self._last else None
-        if facts is None or not parent.since <= facts.point <= parent.through:
+        generation = (
+            self._lineage.generation_at(agent, forked_at) if forked_at <= self._last else None
+        )
+        if generation is None or not parent.since <= generation.point <= parent.through:
             return None
         removed_at = next_removal(self._rows, agent, forked_at)
         last = removed_at - 1 if 0 < removed_at <= self._last else self._last
-        return LineageSegment(agent_id, agent, last, facts.removed_at)
+        return LineageSegment(agent_id, agent, last, generation.removed_at)
 
     def _merged(self, agent_id: str) -> Generator[None, None, set[str]]:
         """The agents that were merged into this one, and those that it was merged into."""
-        found: set[str] = set()
+        agent_ids: set[str] = set()
         for name in self._merge_partners(self._key(agent_id)):
-            if name is not None and name != agent_id and name not in found:
-                if len(found) == RELATED_MAX:
-                    self._is_cut_short = True
+            if name is not None and name != agent_id and name not in agent_ids:
+                if len(agent_ids) == RELATED_MAX:
+                    self._is_truncated = True
                     break
-                found.add(name)
+                agent_ids.add(name)
             if self._due():
                 yield
-        return found
+        return agent_ids
 
     def _merge_partners(self, agent: bytes) -> Iterator[str | None]:
         """A merge labels its target with the source; that label pins the source's history."""
         yield from self._merge_sources(agent)
         for key, _ in self._rows.forward(Table.PINS, agent, agent):
-            _, target, mark = names(key[len(agent) + 8 :])
-            yield None if _merge_source(mark) is None else target
+            _, target, holder = names(key[len(agent) + 8 :])
+            yield None if _merge_source(holder) is None else target
 
     def _merge_sources(self, agent: bytes) -> Iterator[str | None]:
         for key, _ in self._rows.forward(Table.LATEST, agent + _MERGE_LABEL, agent + _MERGE_LABEL):
@@ -228,69 +226,74 @@ class ErasurePreview:
         for name in reversed(ancestors):
             if name not in relatives:
                 relatives |= {name, *(yield from self._forks(name))}
-        found = set()
+        agent_ids = set()
         for name in relatives - {agent_id}:
             is_removed = self._lineage.removed_at(self._namespace, name, self._last)
             for source in self._merge_sources(self._key(name)) if is_removed else [None]:
                 if source == agent_id:
-                    found.add(name)
+                    agent_ids.add(name)
                 if self._due():
                     yield
-        return found
+        return agent_ids
 
     # -- Values
 
     def _count(
         self,
-        levels: Sequence[LineageSegment],
+        segments: Sequence[LineageSegment],
         first: int,
         before: int,
         shown: int,
         *,
         masks: bool = True,
     ) -> Generator[None, None, _Count]:
-        """Counts the values of these levels with first <= commit_ts < before."""
+        """Counts the values in these segments with first <= commit_ts < before."""
         count, last = _Count(shown), (b"", b"", b"")
-        walks = [self._versions(level, level.mask if masks else NO_MASK) for level in levels]
-        for name, place, agent, size_bytes, has_value in heapq.merge(*walks):
-            commit_ts, _ = record_place(place)
-            # Levels of several generations may overlap.
-            if has_value and first <= commit_ts < before and (name, place, agent) != last:
-                last = name, place, agent
+        walks = [
+            self._versions(segment, segment.mask if masks else NO_MASK) for segment in segments
+        ]
+        for name, suffix, agent, size_bytes, has_value in heapq.merge(*walks):
+            commit_ts, _ = decode_record_suffix(suffix)
+            # Segments of several generations may overlap.
+            if has_value and first <= commit_ts < before and (name, suffix, agent) != last:
+                last = name, suffix, agent
                 count.add(name)
             if self._due(size_bytes):
                 yield
         return count
 
     def _versions(
-        self, level: LineageSegment, mask: Mask
+        self, segment: LineageSegment, mask: Mask
     ) -> Iterator[tuple[bytes, bytes, bytes, int, bool]]:
-        """Yields name, place, agent and size of each record, and if it is a value of the level."""
-        for key, row in self._selected(Table.RECORDS, level.agent):
-            name, (commit_ts, _) = key[len(level.agent) : -PLACE_BYTES], record_place(key)
+        """Yields each record's name, key suffix, agent and size, and whether it has a value."""
+        for key, row in self._selected(Table.RECORDS, segment.agent):
+            name, (commit_ts, _) = (
+                key[len(segment.agent) : -SUFFIX_BYTES],
+                decode_record_suffix(key),
+            )
             has_value = (
-                level.since < commit_ts <= level.through
+                segment.since < commit_ts <= segment.through
                 and codec.decode_record_header(row)[0] not in _WITHOUT_VALUE
                 and not mask.covers(name, commit_ts)
             )
-            yield name, key[-PLACE_BYTES:], level.agent, len(row), has_value
+            yield name, key[-SUFFIX_BYTES:], segment.agent, len(row), has_value
 
     def _ever_had(
         self, own: LineageSegment, inherited: Sequence[LineageSegment]
     ) -> Generator[None, None, bool]:
-        """Whether any generation wrote or inherited a selected key, whatever became of it."""
+        """Whether any generation ever wrote or inherited a selected key."""
         if next(self._selected(Table.LATEST, own.agent), None) is not None:
             return True
-        for level in inherited:
-            for key, row in self._selected(Table.RECORDS, level.agent):
-                if level.since < record_place(key)[0] <= level.through:
+        for segment in inherited:
+            for key, row in self._selected(Table.RECORDS, segment.agent):
+                if segment.since < decode_record_suffix(key)[0] <= segment.through:
                     return True
                 if self._due(len(row)):
                     yield
         return False
 
     def _selected(self, table: Table, agent: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of the selected keys; marks sort before all keys, and are left out."""
+        """The rows of the selected keys, without system records, which sort first."""
         start = agent + (self._prefix or b"\x01")
         return iter(self._rows.forward(table, start, agent + self._prefix))
 

@@ -1,89 +1,85 @@
-"""Walks a stretch of names in one table: those that begin alike, from a place on, either way."""
+"""Prefix scan over one table, forward or reverse, from a start key."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from collections.abc import Generator, Iterator
+from typing import NamedTuple, TypeVar
 
-from statehouse_server.core.keys import escaped, terminated
+from statehouse_server.core.keys import Table, escaped, terminated
+from statehouse_server.storage.table_rows import Row, Rows
 
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
+Item = TypeVar("Item")
 
-    from statehouse_server.core.keys import Table
-    from statehouse_server.storage.table_rows import Row, Rows
-
-Found = TypeVar("Found")
-
-# Marks begin with 0x00, which is stored as 0x00 0xFF; every name that a client gives comes later.
-_BEHIND_MARKS = b"\x01"
-# No byte of UTF-8 is so high, so nothing that begins with a prefix comes behind it.
-_BEHIND_ALL = b"\xff"
+# System records start with 0x00, stored as 0x00 0xFF; every client name sorts after them.
+_AFTER_SYSTEM_RECORDS = b"\x01"
+# 0xFF never occurs in UTF-8, so prefix + 0xFF sorts after every name with that prefix.
+_AFTER_ALL = b"\xff"
 
 
 class PrefixScan(NamedTuple):
-    """Names with `prefix`, behind `after` in the order walked; "" leaves either out."""
+    """The names with `prefix` that come after `after` in scan order; both are optional."""
 
     prefix: str = ""
     after: str = ""
     reverse: bool = False
 
-    def walk(self, rows: Rows, table: Table, inside: bytes, start: bytes = b"") -> Iterator[Row]:
-        """The rows of these names; inside: what their keys begin with.
+    def walk(self, rows: Rows, table: Table, scope: bytes, start: bytes = b"") -> Iterator[Row]:
+        """Yields the rows of these names, whose row keys start with `scope`.
 
-        start: the key to begin with, itself included, where the walk is taken up again.
+        `start` resumes a scan at that row key, inclusive.
         """
-        lowest, highest = self.bounds(inside)
-        after = inside + terminated(self.after) if self.after else b""
+        lowest, highest = self.bounds(scope)
+        after = scope + terminated(self.after) if self.after else b""
         if self.reverse:
-            for row in rows.backward(table, start or min(after or highest, highest), inside):
+            for row in rows.backward(table, start or min(after or highest, highest), scope):
                 if row[0] < lowest:
                     return
                 if row[0] != after:
                     yield row
         else:
-            begin = inside + escaped(self.prefix)
+            begin = scope + escaped(self.prefix)
             for batch in rows.batches(table, start or max(after, lowest), begin):
-                # Only the first row may be the one behind which the stretch begins.
+                # Only the first row can be `after` itself.
                 yield from batch[1:] if batch[0][0] == after else batch
 
-    def bounds(self, inside: bytes) -> tuple[bytes, bytes]:
-        """Every name with the prefix lies between these two, whatever `after` says."""
-        begin = inside + escaped(self.prefix)
-        return begin if self.prefix else inside + _BEHIND_MARKS, begin + _BEHIND_ALL
+    def bounds(self, scope: bytes) -> tuple[bytes, bytes]:
+        """Returns the lower and upper bound of all names with the prefix, ignoring `after`."""
+        begin = scope + escaped(self.prefix)
+        return begin if self.prefix else scope + _AFTER_SYSTEM_RECORDS, begin + _AFTER_ALL
 
     def holds(self, name: str) -> bool:
-        """Whether a name lies in the stretch."""
-        place, after = escaped(name), escaped(self.after)
-        if not place.startswith(escaped(self.prefix) or (b"" if name[:1] > "\x00" else b"\xff")):
+        """Whether the scan includes a name."""
+        encoded, after = escaped(name), escaped(self.after)
+        if not encoded.startswith(escaped(self.prefix) or (b"" if name[:1] > "\x00" else b"\xff")):
             return False
-        return not after or (place < after if self.reverse else place > after)
+        return not after or (encoded < after if self.reverse else encoded > after)
 
 
-def side_by_side(
-    here: Iterator[tuple[str, Found] | None], there: Iterator[tuple[str, Found] | None]
-) -> Iterator[tuple[str, Found | None, Found | None] | None]:
-    """Merges two walks into one by key, in bytewise order."""
-    a = yield from _next(here)
-    b = yield from _next(there)
-    # UTF-8 sorts by bytes as Python sorts by characters.
+def join_by_key(
+    left: Iterator[tuple[str, Item] | None], right: Iterator[tuple[str, Item] | None]
+) -> Iterator[tuple[str, Item | None, Item | None] | None]:
+    """Joins two scans by key, in bytewise order."""
+    a = yield from _next(left)
+    b = yield from _next(right)
+    # Python's order of code points is the bytewise order of UTF-8.
     while a is not None or b is not None:
         if a is not None and (b is None or a[0] < b[0]):
             yield a[0], a[1], None
-            a = yield from _next(here)
+            a = yield from _next(left)
         elif b is not None and (a is None or b[0] < a[0]):
             yield b[0], None, b[1]
-            b = yield from _next(there)
+            b = yield from _next(right)
         elif a is not None and b is not None:
             yield a[0], a[1], b[1]
-            a = yield from _next(here)
-            b = yield from _next(there)
+            a = yield from _next(left)
+            b = yield from _next(right)
 
 
 def _next(
-    walk: Iterator[tuple[str, Found] | None],
-) -> Generator[None, None, tuple[str, Found] | None]:
-    for found in walk:
-        if found is not None:
-            return found
+    walk: Iterator[tuple[str, Item] | None],
+) -> Generator[None, None, tuple[str, Item] | None]:
+    for item in walk:
+        if item is not None:
+            return item
         yield None
     return None

@@ -1,47 +1,40 @@
-"""Finds versions of keys: the last one at any commit_ts, for one key or all keys of an agent.
+"""Finds the version of a key, or of all keys of an agent, at any commit_ts.
 
-The `LATEST` row of a key has its last version. If that is later than the commit_ts wanted, one seek
-in the records finds the right one. Forks are searched level by level (lineage.py). The result is a
-`Place`: the key of the record and everything but its value.
+A key's `LATEST` row has its last version. If that is newer than the requested commit_ts, one seek
+in the records finds the right one. Forks are searched segment by segment (lineage.py). The result
+is a `VersionRef`, which locates a version without necessarily reading its value.
 
-Long walks yield None now and then, so that other calls can run.
+Long scans yield None periodically, so that other calls can run.
 """
 
 from __future__ import annotations
 
 import heapq
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention import watermarks
-from statehouse_server.core.codec import TRIMMED
+from statehouse_server.core.codec import TRIMMED, Latest
 from statehouse_server.core.keys import (
     Table,
+    decode_record_suffix,
     last_name,
     latest_key,
     record_key,
-    record_place,
     terminated,
 )
 from statehouse_server.core.model import Kind, Record
-from statehouse_server.storage.mvcc.lineage import next_removal
+from statehouse_server.storage.integrity.verified_reads import ReadVerifier
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
+from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 from statehouse_server.storage.mvcc.tombstone_skip import TombstoneSkipper
 from statehouse_server.storage.mvcc.trims import trimmed_state
-from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
+from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError, Row, Rows
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse_server.core.codec import Latest
-    from statehouse_server.storage.integrity.verified_reads import ReadVerifier
-    from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-    from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
-    from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
-    from statehouse_server.storage.table_rows import Row, Rows
-
-Place = tuple[bytes, "Latest", bytes | None]
+VersionRef = tuple[bytes, "Latest", bytes | None]
 """The prefix of the record's key, its version, and its row if it was read."""
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -49,7 +42,7 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 _DELETED_MAX = 8
 
 _Candidate = tuple[bytes, int, bytes, "Latest", "LineageSegment"]
-"""The key without its agent, number of the level, row key, last version, the level."""
+"""The key without its agent, the segment's index, the row key, its last version, the segment."""
 
 
 class Records:
@@ -61,107 +54,111 @@ class Records:
         self._lineage = lineage
         self._gaps = gaps
         self.guard: ReadVerifier | None = None
-        """Checks what is read, once it is set."""
+        """If set, verifies every read."""
 
     # -- One key
 
     def get(self, namespace: str, agent_id: str, key: str, at: int) -> Record | None:
         """Reads the last version at `at`, which may be a tombstone."""
-        place = self.place(namespace, agent_id, key, at)
-        return None if place is None else self.record(key, place)
+        ref = self.locate(namespace, agent_id, key, at)
+        return None if ref is None else self.record(key, ref)
 
-    def place(self, namespace: str, agent_id: str, key: str, at: int) -> Place | None:
+    def locate(self, namespace: str, agent_id: str, key: str, at: int) -> VersionRef | None:
         """Finds the last version at `at`; RequestError if it was trimmed."""
-        place = self.place_or_trimmed(namespace, agent_id, key, at)
-        if place is not None and place[1][2] == TRIMMED:
-            raise trimmed_state(self._rows, place[0])
-        return place
+        ref = self.locate_or_trimmed(namespace, agent_id, key, at)
+        if ref is not None and ref[1][2] == TRIMMED:
+            raise trimmed_state(self._rows, ref[0])
+        return ref
 
-    def place_or_trimmed(self, namespace: str, agent_id: str, key: str, at: int) -> Place | None:
-        """As `place`, but returns what stands for a trimmed version, of kind TRIMMED."""
+    def locate_or_trimmed(
+        self, namespace: str, agent_id: str, key: str, at: int
+    ) -> VersionRef | None:
+        """Like `locate`, but returns a marker of kind TRIMMED for a trimmed version."""
         prefix = latest_key(namespace, agent_id, key)
-        place = self._last_place(prefix) if at == self._last else self.find(prefix, at)
+        ref = self._latest_ref(prefix) if at == self._last else self.find(prefix, at)
         removed_at = version = 0
         if self._lineage.erasures:
-            self._lineage.levels(namespace, agent_id, at)
+            self._lineage.segments(namespace, agent_id, at)
         if self._lineage.removals:
             removed_at, version = self._lineage.removal(namespace, agent_id, at)
-        if place is not None and place[1][1] > removed_at:
-            return place
-        for level in self._lineage.ancestors(namespace, agent_id, at):
-            place = self.find(level.agent + terminated(key), level.through, level.since)
-            if place is not None:
-                return masked(place, level)
+        if ref is not None and ref[1][1] > removed_at:
+            return ref
+        for segment in self._lineage.ancestors(namespace, agent_id, at):
+            ref = self.find(segment.agent + terminated(key), segment.through, segment.since)
+            if ref is not None:
+                return masked(ref, segment)
         # A removal deletes every key, also those that were never written.
         return (prefix, (version, removed_at, _TOMBSTONE, 0), None) if removed_at else None
 
     def version(
         self, namespace: str, agent_id: str, key: str, version: int, at: int
-    ) -> Place | None:
-        """Finds a version that the key had up to `at` by its number; RequestError if trimmed.
+    ) -> VersionRef | None:
+        """Finds a version by its number, up to `at`; RequestError if it was trimmed.
 
         Versions and their commit_ts grow together, so a binary search takes few seeks.
         """
-        levels = self._lineage.last_levels(namespace, agent_id, at)
-        for level in levels:
-            prefix = level.agent + terminated(key)
-            # A fork has no earlier life: its versions are its parent's.
-            since = level.since if len(levels) > 1 else 0
-            newest = self.find(prefix, level.through, since)
+        segments = self._lineage.event_segments(namespace, agent_id, at)
+        for segment in segments:
+            prefix = segment.agent + terminated(key)
+            # A fork's versions are its parent's, not those of an earlier agent with its name.
+            since = segment.since if len(segments) > 1 else 0
+            newest = self.find(prefix, segment.through, since)
             if newest is not None:
                 if not 1 <= version <= newest[1][0]:
                     if version and newest[1][2] == TRIMMED:
                         raise trimmed_state(self._rows, prefix)
                     return None
-                found = self._version_of(prefix, version, newest[1][1], since)
-                if found is not None:
-                    return masked(found, level)
+                match = self._version_of(prefix, version, newest[1][1], since)
+                if match is not None:
+                    return masked(match, segment)
         return None
 
-    def find(self, prefix: bytes, at: int, since: int = 0) -> Place | None:
-        """Finds the last version at `at` on one level, if it is later than `since`.
+    def find(self, prefix: bytes, at: int, since: int = 0) -> VersionRef | None:
+        """Finds the last version at `at` in one segment, if it is later than `since`.
 
-        What stands for a trimmed version has the kind TRIMMED.
+        A trimmed version is returned as a marker of kind TRIMMED.
         """
-        found = self._rows.first(Table.RECORDS, record_key(prefix, at))
-        place = None
-        if found is not None and found[0].startswith(prefix):
-            place = _place(prefix, found)
+        entry = self._rows.first(Table.RECORDS, record_key(prefix, at))
+        ref = None
+        if entry is not None and entry[0].startswith(prefix):
+            ref = _ref(prefix, entry)
         if self.guard is not None:
-            self.guard.check_place(prefix, at, 0 if place is None else place[1][0])
-        return place if place is not None and place[1][1] > since else None
+            self.guard.check_latest(prefix, at, 0 if ref is None else ref[1][0])
+        return ref if ref is not None and ref[1][1] > since else None
 
     def check_gap(self, prefix: bytes, at: int) -> None:
-        """Refuses a version at `at` that was cut out, if what is read is checked."""
+        """In a verified read, raises RequestError if the version at `at` is missing."""
         if self.guard is not None:
             self.find(prefix, at)
 
-    def walk(self, prefix: bytes, first: int, last: int, newest_first: bool) -> Iterator[Place]:
-        """Yields the versions of a key on one level, from first to last, inclusive.
+    def walk(
+        self, prefix: bytes, first: int, last: int, newest_first: bool
+    ) -> Iterator[VersionRef]:
+        """Yields the versions of a key in one segment, from first to last, inclusive.
 
-        One that stands for trimmed versions may be earlier.
+        A marker for trimmed versions may precede `first`.
         """
         if newest_first:
-            for found in self._rows.forward(Table.RECORDS, record_key(prefix, last), prefix):
-                place = _place(prefix, found)
-                if place[1][1] >= first or place[1][2] == TRIMMED:
-                    yield place
-                if place[1][1] < first:
+            for entry in self._rows.forward(Table.RECORDS, record_key(prefix, last), prefix):
+                ref = _ref(prefix, entry)
+                if ref[1][1] >= first or ref[1][2] == TRIMMED:
+                    yield ref
+                if ref[1][1] < first:
                     return
         else:
             before = self.find(prefix, first - 1)
             if before is not None and before[1][2] == TRIMMED:
                 yield before
             oldest = record_key(prefix, first, 0)
-            for found in self._rows.backward(Table.RECORDS, oldest, prefix):
-                place = _place(prefix, found)
-                if place[1][1] > last:
+            for entry in self._rows.backward(Table.RECORDS, oldest, prefix):
+                ref = _ref(prefix, entry)
+                if ref[1][1] > last:
                     return
-                yield place
+                yield ref
 
-    def record(self, key: str, place: Place) -> Record:
-        """Reads the value of a place; RequestError if it was trimmed."""
-        prefix, (version, commit_ts, kind, committed_at_us), row = place
+    def record(self, key: str, ref: VersionRef) -> Record:
+        """Reads the record of a version; RequestError if it was trimmed."""
+        prefix, (version, commit_ts, kind, committed_at_us), row = ref
         if row is None and kind != _TOMBSTONE:
             row = self._rows.get(Table.RECORDS, record_key(prefix, commit_ts, version))
             if row is None or watermarks.is_trimmed(row):
@@ -174,195 +171,198 @@ class Records:
             self.guard.check_value(record_key(prefix, commit_ts, version), row)
         return Record(key, kind, codec.record_value(row), version, commit_ts, committed_at_us)
 
-    def record_or_trimmed(self, key: str, place: Place) -> Record:
-        """As `record`, but returns one that says so if the version was trimmed."""
-        _, (version, commit_ts, kind, committed_at_us), _ = place
+    def record_or_trimmed(self, key: str, ref: VersionRef) -> Record:
+        """Like `record`, but returns a record with `trimmed` set instead of raising."""
+        _, (version, commit_ts, kind, committed_at_us), _ = ref
         if kind == TRIMMED:
             return Record(key, 0, b"", version, commit_ts, committed_at_us, trimmed=True)
-        return self.record(key, place)
+        return self.record(key, ref)
 
     def _missing(self, key: str, prefix: bytes, commit_ts: int, version: int) -> Exception:
         """The error for a version without a value."""
-        place = self.find(prefix, commit_ts)
-        if place is not None and place[1][2] == TRIMMED:
+        ref = self.find(prefix, commit_ts)
+        if ref is not None and ref[1][2] == TRIMMED:
             return trimmed_state(self._rows, prefix)
         if self.guard is not None:
             return self.guard.lost_value(prefix, commit_ts, version)
         return MissingRowError(f"version {version} of key {key!r} is not in the database")
 
-    def _last_place(self, prefix: bytes) -> Place | None:
+    def _latest_ref(self, prefix: bytes) -> VersionRef | None:
         row = self._rows.get(Table.LATEST, prefix)
         if row is None:
             return None
         latest = codec.decode_latest(row)
         return self._find_from(prefix, latest, self._last)
 
-    def _find_from(self, prefix: bytes, latest: Latest, at: int, since: int = 0) -> Place | None:
-        """As `find`, from the key's latest row, which mostly tells; RequestError if trimmed."""
+    def _find_from(
+        self, prefix: bytes, latest: Latest, at: int, since: int = 0
+    ) -> VersionRef | None:
+        """Like `find`, but tries the key's `LATEST` row first; RequestError if trimmed."""
         if latest[1] <= at:
             return (prefix, latest, None) if latest[1] > since else None
-        place = self.find(prefix, at, since) if latest[0] > 1 else None
-        if place is not None and place[1][2] == TRIMMED:
+        ref = self.find(prefix, at, since) if latest[0] > 1 else None
+        if ref is not None and ref[1][2] == TRIMMED:
             raise trimmed_state(self._rows, prefix)
-        return place
+        return ref
 
-    def _version_of(self, prefix: bytes, version: int, high: int, since: int) -> Place | None:
-        """Finds a version by its number on one level, after `since` and not later than `high`."""
+    def _version_of(self, prefix: bytes, version: int, high: int, since: int) -> VersionRef | None:
+        """Finds a version by its number in one segment, with since < commit_ts <= high."""
         low = since + 1
         while low < high:
             middle = (low + high) // 2
-            place = self.find(prefix, middle, since)
-            if place is not None and place[1][0] >= version:
-                high = place[1][1]
+            ref = self.find(prefix, middle, since)
+            if ref is not None and ref[1][0] >= version:
+                high = ref[1][1]
             else:
                 low = middle + 1
         key = record_key(prefix, high, version)
         row = self._rows.get(Table.RECORDS, key)
-        place = (
-            _place(prefix, (key, row)) if row is not None else self.find(prefix, high - 1, since)
-        )
-        if place is not None and place[1][2] == TRIMMED:
+        ref = _ref(prefix, (key, row)) if row is not None else self.find(prefix, high - 1, since)
+        if ref is not None and ref[1][2] == TRIMMED:
             raise trimmed_state(self._rows, prefix)
-        return None if row is None else place
+        return None if row is None else ref
 
     # -- The keys of an agent
 
     def live(
-        self, namespace: str, agent_id: str, stretch: PrefixScan, at: int
-    ) -> Iterator[tuple[str, Place] | None]:
-        """Yields the keys of the stretch that hold a value at `at`, in its order."""
-        levels = self._lineage.levels(namespace, agent_id, at)
+        self, namespace: str, agent_id: str, scan: PrefixScan, at: int
+    ) -> Iterator[tuple[str, VersionRef] | None]:
+        """Yields the keys in `scan` that have a value at `at`, in the scan's order."""
+        segments = self._lineage.segments(namespace, agent_id, at)
         # `LIVE` lists neither what a fork inherits nor what a removal deleted.
-        if len(levels) == 1 and not levels[0].since:
-            places = self._places_of_one(levels[0], stretch)
+        if len(segments) == 1 and not segments[0].since:
+            refs = self._scan_one(segments[0], scan)
         else:
-            places = self._places_of_many(levels, stretch)
-        may_be_erased = self._ended_levels(levels)
-        barren = 0
-        for name, place in places:
+            refs = self._scan_many(segments, scan)
+        may_be_erased = self._removed_later(segments)
+        empty_rows = 0
+        for name, ref in refs:
             if (
-                place is not None
-                and place[1][2] != _TOMBSTONE
-                and not (may_be_erased and self._is_erased(place, may_be_erased))
+                ref is not None
+                and ref[1][2] != _TOMBSTONE
+                and not (may_be_erased and self._is_erased(ref, may_be_erased))
             ):
-                barren = 0
-                yield last_name(name, 0), place
+                empty_rows = 0
+                yield last_name(name, 0), ref
             else:
-                barren += 1
-                if barren % YIELD_AFTER_ROWS == 0:
+                empty_rows += 1
+                if empty_rows % YIELD_AFTER_ROWS == 0:
                     yield None
 
-    def _ended_levels(self, levels: list[LineageSegment]) -> tuple[bytes, ...]:
-        """The agents that were removed since: `LATEST` does not tell what was erased of them.
+    def _removed_later(self, segments: list[LineageSegment]) -> tuple[bytes, ...]:
+        """Returns the agents removed later, whose `LATEST` rows do not reflect erasures.
 
-        That may have been after this view was opened: an erasure does not wait for its end.
+        The removal may be later than this view: an erasure does not wait for open views.
         """
         return tuple(
-            level.agent for level in levels if next_removal(self._rows, level.agent, level.through)
+            segment.agent
+            for segment in segments
+            if next_removal(self._rows, segment.agent, segment.through)
         )
 
-    def _is_erased(self, place: Place, agents: tuple[bytes, ...]) -> bool:
-        """Whether a place that was found without its record belongs to these, and is erased."""
-        prefix, (version, commit_ts, _, _), row = place
+    def _is_erased(self, ref: VersionRef, agents: tuple[bytes, ...]) -> bool:
+        """Whether a version whose record was not read belongs to `agents` and is erased."""
+        prefix, (version, commit_ts, _, _), row = ref
         if row is not None or not prefix.startswith(agents):
             return False
         row = self._rows.get(Table.RECORDS, record_key(prefix, commit_ts, version))
         return row is not None and codec.is_erased(row)
 
-    def _places_of_one(
-        self, level: LineageSegment, stretch: PrefixScan
-    ) -> Iterator[tuple[bytes, Place | None]]:
-        """Of an agent that is no fork; leaps over keys that were deleted before the level's end."""
-        names_at, at, since = len(level.agent), level.through, level.since
+    def _scan_one(
+        self, segment: LineageSegment, scan: PrefixScan
+    ) -> Iterator[tuple[bytes, VersionRef | None]]:
+        """Scans an agent that is not a fork, skipping runs of deleted keys."""
+        names_at, at, since = len(segment.agent), segment.through, segment.since
         decode = codec.decode_latest
-        leaps = TombstoneSkipper(self._rows, self._gaps, level, stretch, trims=self._lineage.trims)
+        skipper = TombstoneSkipper(self._rows, self._gaps, segment, scan, trims=self._lineage.trims)
         start: bytes | None = b""
         while start is not None:
             deleted = 0
-            for key, row in stretch.walk(self._rows, Table.LATEST, level.agent, start):
+            for key, row in scan.walk(self._rows, Table.LATEST, segment.agent, start):
                 latest = decode(row)
                 if since < latest[1] <= at and latest[2] != _TOMBSTONE:
                     deleted = 0
                     yield key[names_at:], (key, latest, None)
                     continue
                 deleted = deleted + 1 if latest[1] <= at else 0
-                if deleted == _DELETED_MAX and leaps.can_leap():
-                    start = leaps.next_key(key)
+                if deleted == _DELETED_MAX and skipper.can_skip():
+                    start = skipper.next_key(key)
                     break
                 yield key[names_at:], self._find_from(key, latest, at, since)
             else:
                 return
 
-    def _places_of_many(
-        self, levels: list[LineageSegment], stretch: PrefixScan
-    ) -> Iterator[tuple[bytes, Place | None]]:
-        """Of a fork, or after a removal; leaps over what an earlier walk found to hold no value."""
-        own = levels[0].agent
-        # Before the fork its state is the parent's, which changed since.
-        can_leap = self._lineage.life(own, levels[0].through) is not None
-        leaps = TombstoneSkipper(
-            self._rows, self._gaps, levels[0], stretch, trims=self._lineage.trims
+    def _scan_many(
+        self, segments: list[LineageSegment], scan: PrefixScan
+    ) -> Iterator[tuple[bytes, VersionRef | None]]:
+        """Scans a fork or a reused name, skipping ranges that earlier scans found empty."""
+        own = segments[0].agent
+        # Before the fork was created its state is the parent's, which has changed since.
+        can_skip = self._lineage.generation_at(own, segments[0].through) is not None
+        skipper = TombstoneSkipper(
+            self._rows, self._gaps, segments[0], scan, trims=self._lineage.trims
         )
-        lowest, highest = stretch.bounds(own)
-        first, last = (highest, lowest) if stretch.reverse else (lowest, highest)
-        # No key between this one and the present one holds a value.
-        live = own + terminated(stretch.after) if stretch.after else first
+        lowest, highest = scan.bounds(own)
+        first, last = (highest, lowest) if scan.reverse else (lowest, highest)
+        # No key between `live` and the current key has a value.
+        live = own + terminated(scan.after) if scan.after else first
         start: bytes | None = b""
         deleted = 0
         while start is not None:
-            begin, start, since_leap = start, None, 0
-            for name, place in self._merged(levels, stretch, begin):
-                yield name, place
-                if place is not None and place[1][2] != _TOMBSTONE:
+            begin, start, since_skip = start, None, 0
+            for name, ref in self._merged(segments, scan, begin):
+                yield name, ref
+                if ref is not None and ref[1][2] != _TOMBSTONE:
                     if deleted >= _DELETED_MAX:
-                        leaps.remember(live, own + name)
-                    deleted, since_leap, live = 0, 0, own + name
+                        skipper.remember(live, own + name)
+                    deleted, since_skip, live = 0, 0, own + name
                     continue
                 deleted += 1
-                since_leap += 1
-                if can_leap and since_leap % _DELETED_MAX == 0:
-                    end = leaps.known_end(own + name)
+                since_skip += 1
+                if can_skip and since_skip % _DELETED_MAX == 0:
+                    end = skipper.known_end(own + name)
                     if end is not None:
                         start = end[len(own) :]
                         break
         if deleted >= _DELETED_MAX:
-            leaps.remember(live, last)
+            skipper.remember(live, last)
 
     def _merged(
-        self, levels: list[LineageSegment], stretch: PrefixScan, start: bytes
-    ) -> Iterator[tuple[bytes, Place | None]]:
-        """Yields the last version of each name from `start` on; empty: from the first one."""
+        self, segments: list[LineageSegment], scan: PrefixScan, start: bytes
+    ) -> Iterator[tuple[bytes, VersionRef | None]]:
+        """Yields the last version of each name from `start` on, or from the first if empty."""
         walks = [
-            self._candidates(number, level, stretch, start) for number, level in enumerate(levels)
+            self._candidates(number, segment, scan, start)
+            for number, segment in enumerate(segments)
         ]
-        merged = heapq.merge(*walks, key=itemgetter(0), reverse=stretch.reverse)
+        merged = heapq.merge(*walks, key=itemgetter(0), reverse=scan.reverse)
         for name, candidates in groupby(merged, itemgetter(0)):
-            # The nearest level first, in whatever direction the names go.
+            # The nearest segment first, in either scan direction.
             yield name, self._nearest(sorted(candidates, key=itemgetter(1)))
 
-    def _nearest(self, candidates: Iterable[_Candidate]) -> Place | None:
-        for _, _, key, latest, level in candidates:
-            place = self._find_from(key, latest, level.through, level.since)
-            if place is not None:
-                return masked(place, level)
+    def _nearest(self, candidates: Iterable[_Candidate]) -> VersionRef | None:
+        for _, _, key, latest, segment in candidates:
+            ref = self._find_from(key, latest, segment.through, segment.since)
+            if ref is not None:
+                return masked(ref, segment)
         return None
 
     def _candidates(
-        self, number: int, level: LineageSegment, stretch: PrefixScan, start: bytes
+        self, number: int, segment: LineageSegment, scan: PrefixScan, start: bytes
     ) -> Iterator[_Candidate]:
-        names_at = len(level.agent)
-        begin = level.agent + start if start else b""
-        for key, row in stretch.walk(self._rows, Table.LATEST, level.agent, begin):
-            yield key[names_at:], number, key, codec.decode_latest(row), level
+        names_at = len(segment.agent)
+        begin = segment.agent + start if start else b""
+        for key, row in scan.walk(self._rows, Table.LATEST, segment.agent, begin):
+            yield key[names_at:], number, key, codec.decode_latest(row), segment
 
 
-def masked(place: Place, level: LineageSegment) -> Place:
-    """Returns a place of this level as the reader sees it: erased, if the level's mask says so."""
-    erased = level.mask.erased(place[0][len(level.agent) :], place[1]) if level.mask else None
-    return place if erased is None else (place[0], *erased)
+def masked(ref: VersionRef, segment: LineageSegment) -> VersionRef:
+    """Applies a segment's erasure mask to one of its versions."""
+    erased = segment.mask.erased(ref[0][len(segment.agent) :], ref[1]) if segment.mask else None
+    return ref if erased is None else (ref[0], *erased)
 
 
-def _place(prefix: bytes, row: Row) -> Place:
-    commit_ts, version = record_place(row[0])
+def _ref(prefix: bytes, row: Row) -> VersionRef:
+    commit_ts, version = decode_record_suffix(row[0])
     kind, committed_at_us = codec.decode_record_header(row[1])
     return prefix, (version, commit_ts, kind, committed_at_us), row[1]

@@ -1,21 +1,16 @@
-"""Reads what ends by itself: values with a ttl, and leases.
+"""Reads the TTLs of values and leases.
 
-These rows change in place: they say what holds now, whatever the commit_ts of a view.
+These rows are updated in place, so they show the current state regardless of a view's commit_ts.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-from statehouse_server.core.apply.timers import decode_lease
+from statehouse_server.core.apply.timers import LeaseRow, decode_lease
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Expiration
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse_server.core.apply.timers import LeaseRow
-    from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.table_rows import Rows
 
 
 class StoredTimers:
@@ -25,16 +20,16 @@ class StoredTimers:
         self._rows = rows
 
     def expiries(self) -> Iterator[Expiration]:
-        """Yields the values with a ttl, the next to end first."""
+        """Yields the values with a TTL, the next to expire first."""
         for key, _ in self._rows.forward(Table.EXPIRIES, b"", b""):
             yield Expiration(key[8:], int.from_bytes(key[:8], "big"))
 
     def leases(self, scope: bytes = b"") -> Iterator[tuple[bytes, LeaseRow]]:
-        """Yields the keys of the leases that are held; scope: how their keys begin."""
+        """Yields the key and row of each held lease whose key starts with `scope`."""
         for key, row in self._rows.forward(Table.LEASES, scope, scope):
             yield key, decode_lease(row)
 
     def lease(self, key: bytes) -> LeaseRow | None:
-        """Returns when a lease was last renewed; None: nobody holds it."""
+        """Returns the last renewal of a lease; None if it is not held."""
         row = self._rows.get(Table.LEASES, key)
         return None if row is None else decode_lease(row)

@@ -1,21 +1,19 @@
-"""Remembers where no key holds a value, for RocksDB walks over deleted rows one by one.
+"""Caches key ranges without values, because RocksDB scans over tombstones one by one.
 
-It is a cache of one node, filled by readers. The store tells it each key that came to hold a value
-before a view can see that key, so a view never leaps over one.
+Readers fill this per-node cache. The store reports each key that gains a value before any view can
+see it, so a view never skips a live key.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
+from collections.abc import Sequence
 from threading import Lock
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_server.core.keys import terminated
 from statehouse_server.core.system_records import FORK
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _FORK: Final = terminated(FORK)
 _GAPS_MAX: Final = 4096
@@ -23,22 +21,22 @@ _WRITES_KEPT: Final = 1024
 
 
 class TombstoneRangeCache:
-    """Stretches of row keys, both ends excluded, in which no key holds a value."""
+    """Gaps: ranges of row keys, exclusive at both ends, in which no key has a value."""
 
     def __init__(self, commit_ts: int = -1) -> None:
-        """commit_ts: the last one of the store that this begins with; -1: unknown."""
+        """`commit_ts` is the store's last commit; -1 if unknown."""
         self._lock = Lock()
         self._ends: dict[bytes, bytes] = {}
-        """By where they begin."""
+        """The end of each gap, by its start."""
         self._begins: list[bytes] = []
-        """In order; gaps do not overlap."""
+        """Sorted; gaps do not overlap."""
         self._written: deque[bytes] = deque(maxlen=_WRITES_KEPT)
         self.writes = 0
-        """How many keys came to hold a value; ask before looking for a gap."""
+        """The number of keys that gained a value; read it before scanning for a gap."""
         self._filled = (commit_ts, 0)
 
     def fill(self, keys: Sequence[bytes], commit_ts: int = -1) -> None:
-        """These keys hold a value from now on; commit_ts: the last one applied with them."""
+        """Records that these keys gained a value in the commits up to `commit_ts`."""
         if not keys:
             self._filled = (commit_ts, self.writes)
             return
@@ -47,7 +45,7 @@ class TombstoneRangeCache:
                 self.writes += 1
                 self._written.append(key)
                 if key.endswith(_FORK):
-                    self._forget(key[: -len(_FORK)])
+                    self._invalidate(key[: -len(_FORK)])
                 begin = self._before(key)
                 if begin is not None and begin < key < self._ends[begin]:
                     end, self._ends[begin] = self._ends[begin], key
@@ -55,18 +53,18 @@ class TombstoneRangeCache:
             self._filled = (commit_ts, self.writes)
 
     def writes_at(self, commit_ts: int) -> int | None:
-        """How many writes there were at a commit; None: it is not the last one any more."""
+        """Returns `writes` as of a commit; None if it is no longer the last commit."""
         filled_at, writes = self._filled
         return writes if filled_at == commit_ts else None
 
     def around(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """The gap that this key lies in."""
+        """Returns the gap that contains this key, if any."""
         with self._lock:
             begin = self._before(key)
             return None if begin is None or self._ends[begin] <= key else (begin, self._ends[begin])
 
     def add(self, begin: bytes, end: bytes, writes: int) -> None:
-        """Notes that no key between the two held a value after this number of writes."""
+        """Records that no key between the two had a value when the counter was at `writes`."""
         with self._lock:
             since = self.writes - writes
             if since > len(self._written) or any(
@@ -74,9 +72,9 @@ class TombstoneRangeCache:
                 for key in list(self._written)[len(self._written) - since :]
             ):
                 return
-            # Two that only touch stay apart: a live key may lie where they do.
-            while place := bisect_left(self._begins, end):
-                known = self._begins[place - 1]
+            # Gaps that only touch are not merged: their common boundary may be a live key.
+            while index := bisect_left(self._begins, end):
+                known = self._begins[index - 1]
                 if self._ends[known] <= begin:
                     break
                 begin, end = min(begin, known), max(end, self._ends[known])
@@ -89,16 +87,16 @@ class TombstoneRangeCache:
         self._begins.insert(bisect_right(self._begins, begin), begin)
         self._ends[begin] = end
 
-    def _forget(self, agent: bytes) -> None:
-        """Drops the gaps of an agent: as a fork it has values that were never written to it."""
-        place = bisect_left(self._begins, agent)
-        while place < len(self._begins) and self._begins[place].startswith(agent):
-            self._drop(self._begins[place])
+    def _invalidate(self, agent: bytes) -> None:
+        """Drops an agent's gaps: as a fork it has values that were never written to it."""
+        index = bisect_left(self._begins, agent)
+        while index < len(self._begins) and self._begins[index].startswith(agent):
+            self._drop(self._begins[index])
 
     def _before(self, key: bytes) -> bytes | None:
-        """Where the last gap begins that begins before the key."""
-        place = bisect_right(self._begins, key)
-        return self._begins[place - 1] if place else None
+        """Returns the start of the last gap that starts at or before the key."""
+        index = bisect_right(self._begins, key)
+        return self._begins[index - 1] if index else None
 
     def _drop(self, begin: bytes) -> None:
         del self._begins[bisect_right(self._begins, begin) - 1], self._ends[begin]

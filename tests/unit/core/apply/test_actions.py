@@ -1,4 +1,4 @@
-"""Appends, sums and creations: what they come to, also within one transaction and on forks."""
+"""Appends, increments and creates, including within one transaction and on forks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MOST = 2**63 - 1
 
 
 class History:
-    """One store and one client of it."""
+    """A store with one client."""
 
     def __init__(self):
         self.store, self.writer = MemoryStore(), Writer()
@@ -50,12 +50,12 @@ def history():
 
 
 def results(answer):
-    """Key, sum or True (skipped) of each operation that has a result."""
+    """The key, sum or True (skipped) of each operation that has a result."""
     return [one.key or one.number if not one.skipped else True for one in answer.results]
 
 
 class TestAppends:
-    def test_keys_sort_in_commit_order_and_in_the_order_of_the_transaction(self, history):
+    def test_keys_sort_by_commit_then_by_operation(self, history):
         first = history.commit(append("log/", b"1"), append("log/", b"2"))
         second = history.commit(append("log/", b"3"))
         assert results(first) == ["log/0000000000000001-0000", "log/0000000000000001-0001"]
@@ -64,7 +64,7 @@ class TestAppends:
         assert [history.value(key) for key in history.names()] == [b"1", b"2", b"3"]
         assert first.versions == (1, 1)
 
-    def test_a_taken_key_is_passed_over_and_the_order_stays(self, history):
+    def test_taken_key_is_skipped_and_order_is_preserved(self, history):
         history.commit(write("l/0000000000000003-0000"), write("l/0000000000000003-0002"))
         history.commit(delete("l/0000000000000003-0002"))
         answer = history.commit(append("l/", b"1"), append("l/", b"2"), append("l/", b"3"))
@@ -72,40 +72,40 @@ class TestAppends:
         assert results(answer) == keys
         assert answer.versions == (1, 3, 1)
 
-    def test_a_key_written_by_the_same_transaction_is_taken_too(self, history):
+    def test_key_written_by_the_same_transaction_counts_as_taken(self, history):
         taken = "l/0000000000000001-0001"
         assert results(history.commit(write(taken, b"0"), append("l/"))) == [taken[:-1] + "2"]
         assert history.value(taken) == b"0"
 
-    def test_when_all_places_are_taken_the_next_commit_may_try_again(self, history):
+    def test_append_conflicts_when_all_slots_are_taken(self, history):
         places = [write(f"l/0000000000000011-{place:04}") for place in range(10_000)]
         for start in range(0, len(places), 1000):
             history.commit(*places[start : start + 1000])
         refused = history.commit(append("l/"))
         assert (refused.reason, refused.conflicts) == (Reason.CONFLICT, ())
-        assert "append again" in refused.message
+        assert "retry the append" in refused.message
         history.commit(write("other"))
         assert results(history.commit(append("l/"))) == ["l/0000000000000012-0000"]
 
 
 class TestSums:
-    def test_what_never_was_or_is_deleted_counts_as_nothing(self, history):
+    def test_missing_or_deleted_key_starts_at_zero(self, history):
         assert results(history.commit(add("n", 5))) == [5]
         assert results(history.commit(add("n", -7), delete("n"), add("n", 1))) == [-2, 1]
         assert history.value("n") == b"1"
 
-    def test_each_operation_sees_those_before_it(self, history):
+    def test_each_operation_sees_the_earlier_ones(self, history):
         answer = history.commit(write("n", b"10"), add("n", 1), add("n", 1), write("n", b"0"))
         assert results(answer) == [11, 12]
         assert answer.versions == (1, 2, 3, 4)
         assert history.value("n") == b"0"
 
     @pytest.mark.parametrize(("there", "added"), [(MOST, 1), (-MOST - 1, -1), (MOST, MOST)])
-    def test_a_sum_beyond_64_bits_is_refused(self, history, there, added):
+    def test_overflow_is_rejected(self, history, there, added):
         assert results(history.commit(add("n", there))) == [there]
         refused = history.commit(write("k"), add("n", added))
         assert refused.reason == Reason.NOT_A_NUMBER
-        assert "64 bits" in refused.message
+        assert "64-bit" in refused.message
         assert history.value("k") is None
         assert results(history.commit(add("n", 0))) == [there]
 
@@ -123,9 +123,7 @@ class TestSums:
             (Kind.JSON, b'"\xff secret"', "string"),
         ],
     )
-    def test_anything_else_is_refused_by_its_type_and_never_quoted(
-        self, history, kind, value, holds
-    ):
+    def test_non_integer_is_rejected_without_quoting_its_value(self, history, kind, value, holds):
         history.commit(write("n", value, kind=kind))
         before = history.store.head
         refused = history.commit(append("log/"), write("k"), add("n", 1))
@@ -136,19 +134,19 @@ class TestSums:
         assert history.store.head == before
         assert history.names() == ["n"]
 
-    def test_a_fork_goes_on_from_what_it_inherits(self, history):
+    def test_fork_continues_from_the_inherited_value(self, history):
         history.commit(add("n", 5))
         history.commit(mark(Fork("a", 1), agent="f"))
         assert results(history.commit(add("n", 2, agent="f"), add("n", 1))) == [7, 6]
         assert (history.value("n", "f"), history.value("n")) == (b"7", b"6")
 
-    def test_many_sums_in_one_apply_come_to_the_same_as_one_by_one(self, history):
+    def test_batched_increments_match_sequential_ones(self, history):
         submissions = [history.writer.submit(add("n", 1)) for _ in range(300)]
         answers = history.store.apply(*[group(one) for one in submissions])
         assert [results(answer) for (answer,) in answers] == [[number + 1] for number in range(300)]
 
 
-def test_a_removed_agent_begins_anew_though_its_versions_leap(history):
+def test_increment_after_removal_starts_at_zero_despite_version_gap(history):
     submissions = [
         history.writer.submit(*operations)
         for operations in (
@@ -168,42 +166,42 @@ def test_a_removed_agent_begins_anew_though_its_versions_leap(history):
 
 
 class TestCreations:
-    def test_only_what_holds_no_value_is_written(self, history):
+    def test_only_keys_without_a_value_are_written(self, history):
         history.commit(write("here", b"1"), write("gone"), delete("gone"))
         answer = history.commit(create("here", b"2"), create("gone", b"3"), create("new", b"4"))
         assert answer.results == (OperationResult(0, skipped=True),)
         assert answer.versions == (1, 3, 1)
         assert [history.value(key) for key in ("here", "gone", "new")] == [b"1", b"3", b"4"]
 
-    def test_the_second_of_two_in_one_transaction_is_skipped(self, history):
+    def test_second_create_in_one_transaction_is_skipped(self, history):
         answer = history.commit(create("k", b"1"), create("k", b"2"), write("k", b"3"))
         assert answer.results == (OperationResult(1, skipped=True),)
         assert answer.versions == (1, 1, 2)
 
-    def test_a_fork_has_what_it_inherits(self, history):
+    def test_inherited_value_skips_the_create(self, history):
         history.commit(write("k", b"1"))
         history.commit(mark(Fork("a", 1), agent="f"))
         assert results(history.commit(create("k", b"2", agent="f"))) == [True]
         assert history.value("k", "f") == b"1"
 
-    def test_the_event_tells_what_was_skipped(self, history):
+    def test_event_records_the_skipped_create(self, history):
         history.commit(write("k"))
         history.commit(create("k", b"2"), write("j"))
         row = history.store.rows.get(Table.EVENTS, (2).to_bytes(8, "big"))
         body = codec.decode_event(row)
         assert [one.key for one in body.operations] == ["j"]
         (action,) = body.actions
-        assert (action.place, action.action, action.skipped.key) == (0, Action.CREATE, "k")
+        assert (action.index, action.action, action.skipped.key) == (0, Action.CREATE, "k")
 
 
-def test_preconditions_are_about_the_state_before_the_transaction(history):
+def test_preconditions_check_the_state_before_the_transaction(history):
     assert history.commit(add("n", 1), preconditions=[version_is("n", 0)]).versions == (1,)
     refused = history.commit(add("n", 1), preconditions=[version_is("n", 0)])
     assert refused.reason == Reason.CONFLICT
     assert history.value("n") == b"1"
 
 
-def test_marks_stand_beside_them(history):
+def test_system_records_can_be_combined_with_actions(history):
     history.commit(write("k"))
     answer = history.commit(mark(Label("before", 1)), append("log/"), create("k"), add("n", 3))
     assert results(answer) == ["log/0000000000000002-0001", True, 3]
@@ -215,7 +213,7 @@ def test_marks_stand_beside_them(history):
     assert [one.name for one in history.store.view().labels("default", "a")] == ["before"]
 
 
-def test_the_last_write_of_a_key_decides_whether_it_expires(history):
+def test_last_write_of_a_key_decides_its_ttl(history):
     history.commit(
         create("a", ttl_us=2_000_000), write("a"), write("b"), create("c", ttl_us=3_000_000)
     )
@@ -227,7 +225,7 @@ def test_the_last_write_of_a_key_decides_whether_it_expires(history):
 
 
 class TestRetries:
-    """Each gets the first answer: in the same apply, and from the store."""
+    """A retry gets the original result, both within the batch and from the store."""
 
     def operations(self):
         return [
@@ -241,7 +239,7 @@ class TestRetries:
             append("raw/", b"\xff", kind=Kind.BYTES),
         ]
 
-    def test_it_gets_the_first_answer_and_changes_nothing(self, history):
+    def test_retry_returns_the_original_result_and_changes_nothing(self, history):
         history.commit(add("n", 100))
         sent = history.writer.submit(*self.operations())
         (first, again) = history.store.apply(group(sent, sent))[0]
@@ -253,7 +251,7 @@ class TestRetries:
         assert first == again == history.store.apply(group(sent))[0][0]
         assert history.store.head == head
 
-    def test_it_gets_it_also_after_others_changed_everything(self, history):
+    def test_retry_returns_the_original_result_after_other_writes(self, history):
         sent = history.writer.submit(*self.operations())
         ((first,),) = history.store.apply(group(sent))
         history.commit(add("n", 1), write("k"), write("log/0000000000000001-0000", b"9"))
@@ -273,14 +271,14 @@ class TestRetries:
             [append("log/", b"1"), add("n", 1), create("n")],
         ],
     )
-    def test_the_same_op_id_with_another_request_is_refused(self, history, other):
+    def test_reused_op_id_with_a_different_request_is_rejected(self, history, other):
         history.commit(append("log/", b"1"), add("n", 1))
         history.writer.sequence -= 1
         refused = history.commit(*other)
         assert isinstance(refused, Rejected)
         assert refused.reason == Reason.OP_ID_REUSED
 
-    def test_a_refusal_is_repeated_although_it_would_succeed_now(self, history):
+    def test_rejection_is_repeated_even_if_it_would_now_succeed(self, history):
         history.commit(write("n", b'"text"'))
         sent = history.writer.submit(add("n", 1))
         ((refused,),) = history.store.apply(group(sent))
@@ -288,7 +286,7 @@ class TestRetries:
         assert history.store.apply(group(sent)) == [[refused]]
 
 
-def test_every_way_to_cut_the_log_comes_to_the_same_across_lives_of_a_fork():
+def test_batching_does_not_affect_results_across_fork_generations():
     def log():
         writer, fork = Writer(), {"agent": "f"}
         transactions = [

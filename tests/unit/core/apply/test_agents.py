@@ -1,4 +1,4 @@
-"""Agents during an apply: what they inherit does not depend on how the log is cut."""
+"""Agents during a batch: what forks inherit does not depend on how the log is batched."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ FIRST = agent_key("default", "a")
 
 
 def cuts(length):
-    """Every way to cut a list of so many into steps."""
+    """Every way to split a list of this length into batches."""
     for chosen in itertools.product([False, True], repeat=length - 1):
         places = [0, *[at for at, cut in enumerate(chosen, 1) if cut], length]
         yield list(itertools.pairwise(places))
 
 
 def log():
-    """Writes, and forks of them at points before and after; as groups of one transaction."""
+    """Writes, with forks at points before and after them, as groups of one transaction."""
     writer = Writer()
     operations = [
         [write("k", b"1"), write("k", b"2")],
@@ -42,7 +42,7 @@ def log():
     return [group(writer.submit(*made)) for made in operations]
 
 
-def test_every_way_to_cut_the_log_comes_to_the_same_rows():
+def test_batching_does_not_affect_the_rows():
     expected = None
     for steps in cuts(8):
         store = MemoryStore()
@@ -53,7 +53,7 @@ def test_every_way_to_cut_the_log_comes_to_the_same_rows():
         assert (answers, store.head, store.rows.tables) == expected
 
 
-def test_a_fork_and_its_parent_name_each_other():
+def test_fork_and_parent_reference_each_other():
     store = MemoryStore()
     store.apply(*log())
     rows = store.rows.tables
@@ -64,10 +64,10 @@ def test_a_fork_and_its_parent_name_each_other():
     assert store.count(Table.FORKS) == 3
 
 
-def test_the_last_versions_of_a_fork_are_only_its_own():
-    """What is inherited must not be kept as written, even when it is written in the same step.
+def test_latest_rows_of_a_fork_contain_only_its_own_writes():
+    """Inherited versions must not be stored as writes, even if written in the same batch.
 
-    The row of the agent itself counts its events.
+    The agent's own row holds its event count.
     """
     store = MemoryStore()
     store.apply(*log())
@@ -79,12 +79,12 @@ def test_the_last_versions_of_a_fork_are_only_its_own():
 
 
 @pytest.mark.parametrize("parent", ["nobody", "f"])
-def test_a_fork_of_nobody_or_of_itself_stops_the_node(parent):
+def test_fork_of_a_missing_agent_or_of_itself_stops_the_node(parent):
     store, writer = MemoryStore(), Writer()
     row = generations.encode_agent(AgentGeneration(1, parent, 1))
     store.apply(group(writer.submit()))
     store.rows.write([(Table.AGENTS, agent_key("default", "f"), row)], [])
-    with pytest.raises(InvariantViolation, match="comes from no agent"):
+    with pytest.raises(InvariantViolation, match="has no valid parent"):
         store.apply(group(writer.submit(write("k", agent="f"))))
 
 
@@ -94,7 +94,7 @@ def test_a_malformed_agent_row_is_an_error(row):
         generations.decode_agent(row)
 
 
-def test_an_agent_without_lineage_costs_no_more_reads():
+def test_plain_agent_needs_no_extra_reads():
     store, writer = MemoryStore(), Writer()
     store.apply(group(writer.submit(write("k"))))
     asked = []
@@ -111,7 +111,7 @@ def test_an_agent_without_lineage_costs_no_more_reads():
     assert sorted(asked) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
 
 
-def test_a_key_is_listed_as_live_by_the_agent_that_wrote_it_not_by_its_forks():
+def test_key_is_indexed_as_live_under_its_writer_only():
     store, writer = MemoryStore(), Writer()
     store.apply(group(writer.submit(write("j"), write("k"))))
     store.apply(group(writer.submit(mark(Fork("a", 1), agent="f"))))

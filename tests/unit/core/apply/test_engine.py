@@ -1,4 +1,4 @@
-"""What a group does to the state: versions, events, conflicts, time, and what it never does."""
+"""How a group changes the state: versions, events, conflicts and timestamps."""
 
 import gc
 
@@ -50,7 +50,7 @@ def apply(store, *submissions, at_us=START_US):
     return store.apply(group(*submissions, at_us=at_us))[0]
 
 
-def test_commits_count_from_one_and_versions_too(store, writer):
+def test_commits_and_versions_start_at_one(store, writer):
     first, second = apply(
         store, writer.submit(write("k"), write("other")), writer.submit(write("k"))
     )
@@ -58,7 +58,7 @@ def test_commits_count_from_one_and_versions_too(store, writer):
     assert second == Committed(2, START_US, (2,))
 
 
-def test_an_apply_leaves_nothing_to_the_garbage_collector(store, writer):
+def test_apply_creates_no_reference_cycles(store, writer):
     apply(store, writer.submit(write("k")))
     gc.collect()
     gc.disable()
@@ -69,12 +69,12 @@ def test_an_apply_leaves_nothing_to_the_garbage_collector(store, writer):
         gc.enable()
 
 
-def test_versions_go_on_in_later_groups(store, writer):
+def test_versions_continue_in_later_groups(store, writer):
     apply(store, writer.submit(write("k")))
     assert apply(store, writer.submit(write("k")))[0].versions == (2,)
 
 
-def test_one_transaction_may_write_a_key_twice_and_readers_see_the_last(store, writer):
+def test_last_of_two_writes_to_a_key_in_one_transaction_wins(store, writer):
     (answer,) = apply(store, writer.submit(write("k", b"1"), write("k", b"2"), delete("k")))
     assert answer.versions == (1, 2, 3)
     view = store.view()
@@ -83,7 +83,7 @@ def test_one_transaction_may_write_a_key_twice_and_readers_see_the_last(store, w
     assert {view.get_version("default", "a", "k", n).commit_ts for n in (1, 2, 3)} == {1}
 
 
-def test_a_delete_of_a_key_never_written_is_version_one(store, writer):
+def test_deleting_an_unwritten_key_creates_version_one(store, writer):
     (answer,) = apply(store, writer.submit(delete("k")))
     assert answer.versions == (1,)
     assert store.view().get("default", "a", "k").kind == Kind.TOMBSTONE
@@ -94,13 +94,13 @@ def test_versions_survive_deletes(store, writer):
     assert store.view().get("default", "a", "k").version == 3
 
 
-def test_an_empty_transaction_is_an_event(store, writer):
+def test_empty_transaction_creates_an_event(store, writer):
     assert apply(store, writer.submit()) == [Committed(1, START_US, ())]
     (event,) = store.view().events()
     assert event.operations == ()
 
 
-def test_an_event_has_everything_of_its_transaction(store):
+def test_event_contains_the_whole_transaction(store):
     metadata = Metadata("me", "why", "run", "call", (1,), (("a", "b"),))
     asked = version_is("k", 0)
     made = transaction(
@@ -114,7 +114,7 @@ def test_an_event_has_everything_of_its_transaction(store):
     assert (event.txn_id, event.metadata, event.operations[0].value) == ("name", metadata, b"7")
 
 
-def test_time_never_goes_back(store, writer):
+def test_commit_time_never_decreases(store, writer):
     times = [
         apply(store, writer.submit(), at_us=at_us)[0].committed_at_us
         for at_us in (START_US, START_US - 1000, START_US + 5, 0)
@@ -151,13 +151,13 @@ class TestPreconditions:
         assert [conflict.precondition for conflict in answer.conflicts] == [asked[0], asked[2]]
         assert "and 1 more" in answer.message
 
-    def test_all_are_judged_before_any_operation(self, store, writer):
+    def test_all_are_checked_before_any_operation(self, store, writer):
         (answer,) = apply(
             store, writer.submit(write("k"), write("k"), preconditions=[version_is("k", 0)])
         )
         assert answer.versions == (1, 2)
 
-    def test_they_see_what_the_same_group_committed_before(self, store, writer):
+    def test_they_see_earlier_commits_of_the_same_group(self, store, writer):
         answers = apply(
             store,
             writer.submit(write("k"), preconditions=[version_is("k", 0)]),
@@ -186,7 +186,7 @@ class TestContentNeverStopsTheNode:
             ),
         ],
     )
-    def test_what_slipped_through_is_refused_and_changes_nothing(self, store, garbage):
+    def test_invalid_submission_is_rejected_and_changes_nothing(self, store, garbage):
         apply(store)
         before = store.head
         (answer,) = apply(store, garbage)
@@ -195,19 +195,19 @@ class TestContentNeverStopsTheNode:
         assert store.head == before
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 0
 
-    def test_the_others_of_its_group_are_served(self, store, writer):
+    def test_rest_of_the_group_still_commits(self, store, writer):
         answers = apply(store, writer.submit(write("k")), b"garbage", writer.submit(write("k")))
         assert [isinstance(answer, Committed) for answer in answers] == [True, False, True]
         assert store.head.commit_ts == 2
 
-    def test_odd_names_are_just_names(self, store, writer):
+    def test_unusual_names_are_accepted(self, store, writer):
         apply(store, writer.submit(write("", agent="", namespace=""), write("a\x00b")))
         assert store.view().get("", "", "").version == 1
         assert list(store.view().keys("default", "a")) == ["a\x00b"]
 
 
 class TestContradictionsStopTheNode:
-    def test_a_key_written_by_the_future(self, store, writer):
+    def test_key_written_by_a_future_commit(self, store, writer):
         key = latest_key("default", "a", "k")
         store.rows.write([(Table.LATEST, key, codec.encode_latest(1, 5, 1, 0))], [])
         with pytest.raises(InvariantViolation, match="only 0 are committed"):
@@ -221,7 +221,7 @@ class TestContradictionsStopTheNode:
             apply(store, Writer(4).submit(write("k")), at_us=START_US * 2)
 
 
-def test_the_log_comes_to_the_same_rows_however_it_is_cut():
+def test_batching_does_not_affect_the_rows():
     writers = [Writer(1), Writer(2)]
     groups = [
         group(
@@ -237,7 +237,7 @@ def test_the_log_comes_to_the_same_rows_however_it_is_cut():
     assert at_once.rows.tables == one_by_one.rows.tables
 
 
-def test_the_chain_verifies_and_breaks_when_anything_is_changed(store, writer):
+def test_chain_verifies_and_breaks_on_any_change(store, writer):
     apply(store, writer.submit(write("k", b"1")), writer.submit(write("k", b"2")))
     check_chain(store.view())
     for table in (Table.EVENTS, Table.RECORDS):
@@ -249,7 +249,7 @@ def test_the_chain_verifies_and_breaks_when_anything_is_changed(store, writer):
     check_chain(store.view())
 
 
-def test_nothing_is_written_before_the_effects_are(store, writer):
+def test_apply_does_not_write_to_the_view(store, writer):
     class Nothing:
         def head(self):
             return Head()
@@ -274,7 +274,7 @@ def test_nothing_is_written_before_the_effects_are(store, writer):
     }
 
 
-# -- Each expectation, against a key never written, written, and deleted
+# -- Each expectation, against a key that is unwritten, written or deleted
 
 
 NEVER, WRITTEN, DELETED = None, (3, 7, 1, 0), (4, 9, 0, 0)
@@ -301,7 +301,7 @@ VERSION, ABSENT, UNCHANGED = Expectation.VERSION, Expectation.ABSENT, Expectatio
         (UNCHANGED, 9, DELETED, True),
     ],
 )
-def test_a_precondition_holds_or_says_what_was_found(expectation, number, latest, holds):
+def test_precondition_holds_or_reports_the_actual_state(expectation, number, latest, holds):
     asked = Precondition("n", "a", "k", expectation.value, number)
     conflict = conflict_of(asked, latest)
     if holds:

@@ -1,4 +1,4 @@
-"""Lists and scans of a transaction: what counts as a write into them, and what it costs to look."""
+"""Range reads in transactions: which writes conflict with them, and the cost of checking."""
 
 from random import Random
 
@@ -39,7 +39,7 @@ def commits(store, writer, *ranges, **more):
     return False
 
 
-def test_a_new_key_in_the_range_is_a_conflict_that_names_it(store, writer):
+def test_new_key_in_the_range_conflicts_and_is_named(store, writer):
     apply(store, writer.submit(write("a")))
     apply(store, writer.submit(write("job/1")))
     answer = apply(store, writer.submit(write("x"), ranges=[read_range("job/", commit_ts=1)]))[0]
@@ -51,7 +51,7 @@ def test_a_new_key_in_the_range_is_a_conflict_that_names_it(store, writer):
 
 
 @pytest.mark.parametrize("operation", [write("job/1"), delete("job/1")])
-def test_overwriting_and_deleting_count(store, writer, operation):
+def test_overwrites_and_deletes_conflict(store, writer, operation):
     apply(store, writer.submit(write("job/1")))
     assert commits(store, writer, read_range("job/", commit_ts=1))
     apply(store, writer.submit(operation))
@@ -74,7 +74,7 @@ def test_overwriting_and_deleting_count(store, writer, operation):
         (read_range("job/", namespace="n"), set()),
     ],
 )
-def test_exactly_the_stretch_that_was_read_counts(one, within):
+def test_only_the_range_that_was_read_conflicts(one, within):
     conflicts = set()
     for key in KEYS:
         store, writer = MemoryStore(), Writer()
@@ -84,7 +84,7 @@ def test_exactly_the_stretch_that_was_read_counts(one, within):
     assert conflicts == within
 
 
-def test_writes_of_the_same_log_entry_and_of_the_same_apply_count(store, writer):
+def test_writes_in_the_same_entry_or_batch_conflict(store, writer):
     apply(store, writer.submit(write("a")))
     reads = [read_range("job/", commit_ts=1)]
     first, second = apply(
@@ -103,11 +103,11 @@ def test_writes_of_the_same_log_entry_and_of_the_same_apply_count(store, writer)
     assert second.reason == Reason.CONFLICT
 
 
-def test_a_retry_gets_the_first_answer(store, writer):
+def test_retry_returns_the_original_result(store, writer):
     apply(store, writer.submit(write("a")))
     sent = writer.submit(write("job/1"), ranges=[read_range("job/", commit_ts=1)])
     first = apply(store, sent)
-    # Its own write lies in the range by now.
+    # Its own write is in the range by now.
     assert apply(store, sent) == first
     other = Writer()
     other.sequence = writer.sequence - 1
@@ -115,21 +115,21 @@ def test_a_retry_gets_the_first_answer(store, writer):
     assert apply(store, changed)[0].reason == Reason.OP_ID_REUSED
 
 
-def test_a_fork_onto_a_name_that_was_read_as_empty_counts_and_its_past_does_not(store, writer):
+def test_fork_onto_a_name_read_as_empty_conflicts_but_its_history_does_not(store, writer):
     for _ in range(3):
         apply(store, writer.submit(write("job/1")))
     assert commits(store, writer, read_range("job/", agent="f", commit_ts=3))
     apply(store, writer.submit(mark(Fork("a", 2), agent="f")))
     assert not commits(store, writer, read_range("job/", agent="f", commit_ts=3))
     read = read_range("job/", agent="f", commit_ts=5)
-    # What happens to the parent now is nothing to the fork.
+    # Later writes to the parent do not affect the fork.
     apply(store, writer.submit(write("job/2")))
     assert commits(store, writer, read)
     apply(store, writer.submit(write("job/9", agent="f")))
     assert not commits(store, writer, read)
 
 
-def test_removing_the_agent_counts_and_so_does_what_follows(store, writer):
+def test_removal_and_later_writes_conflict(store, writer):
     apply(store, *[writer.submit(write("job/1")) for _ in range(3)])
     apply(store, writer.submit(mark(Removal())))
     assert not commits(store, writer, read_range("job/", commit_ts=3))
@@ -140,14 +140,14 @@ def test_removing_the_agent_counts_and_so_does_what_follows(store, writer):
     assert not commits(store, writer, read_range("job/", commit_ts=4))
 
 
-def test_an_erasure_counts(store, writer):
+def test_erasure_conflicts(store, writer):
     apply(store, writer.submit(write("job/1")))
     apply(store, writer.submit(mark(Erasure(key="job/1"))))
     store.apply(group(erases=True))
     assert not commits(store, writer, read_range("job/", commit_ts=1))
 
 
-def test_an_erasure_counts_for_the_forks_that_inherit(store, writer):
+def test_erasure_conflicts_with_reads_of_inheriting_forks(store, writer):
     apply(store, writer.submit(write("job/1")))
     apply(store, writer.submit(write("job/1", agent="other")))
     apply(store, writer.submit(mark(Fork("a", 1), agent="f")))
@@ -197,29 +197,29 @@ def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer,
         assert isinstance(merge(read_at + 1), Committed)
 
 
-def test_labels_do_not_count(store, writer):
+def test_labels_do_not_conflict(store, writer):
     apply(store, writer.submit(write("job/1")))
     apply(store, writer.submit(mark(Label("l", 1))))
     assert commits(store, writer, read_range("", commit_ts=1))
 
 
-def test_an_expiry_counts(store, writer):
+def test_expiry_conflicts(store, writer):
     apply(store, writer.submit(write("job/1", ttl_us=limits.TTL_US_MIN)))
     read = read_range("job/", commit_ts=1)
     assert commits(store, writer, read)
     due_us = START_US + limits.TTL_US_MIN
     ending = Expiration(latest_key("default", "a", "job/1"), due_us)
-    apply(store, encode_submission(Submission(0, 0, b"", endings=(ending,))), at_us=due_us)
+    apply(store, encode_submission(Submission(0, 0, b"", expirations=(ending,))), at_us=due_us)
     assert not commits(store, writer, read, at_us=due_us)
 
 
-def test_a_range_of_the_future_is_refused(store, writer):
+def test_range_at_a_future_commit_is_rejected(store, writer):
     apply(store, writer.submit(write("a")))
     answer = apply(store, writer.submit(write("b"), ranges=[read_range("", commit_ts=2)]))[0]
     assert answer.reason == Reason.FUTURE_POINT
 
 
-def test_too_many_events_since_are_refused_before_any_is_read(store, writer):
+def test_too_many_later_events_are_rejected_without_reading_them(store, writer):
     apply(store, *[writer.submit(write("a")) for _ in range(limits.RANGE_EVENTS_MAX + 1)])
     assert commits(store, writer, read_range("job/", commit_ts=1))
     store.rows.tables[Table.EVENTS].clear()
@@ -228,7 +228,7 @@ def test_too_many_events_since_are_refused_before_any_is_read(store, writer):
     assert "range too busy" in answer.message
 
 
-def test_a_range_is_refused_if_events_since_are_no_longer_kept(store, writer):
+def test_range_is_rejected_if_later_events_were_trimmed(store, writer):
     for key in ("a", "job/1", "a"):
         apply(store, writer.submit(write(key)))
     del store.rows.tables[Table.EVENTS][u64(2)]
@@ -237,13 +237,13 @@ def test_a_range_is_refused_if_events_since_are_no_longer_kept(store, writer):
     assert commits(store, writer, read_range("job/", commit_ts=3))
 
 
-def test_events_of_other_agents_are_free(store, writer):
+def test_events_of_other_agents_do_not_use_the_budget(store, writer):
     apply(store, writer.submit(write("a")))
     apply(store, *[writer.submit(write("a", agent="b")) for _ in range(limits.RANGE_EVENTS_MAX)])
     assert commits(store, writer, read_range("", commit_ts=1))
 
 
-def test_a_log_entry_has_a_limit_too_and_others_in_it_go_on(store, writer, monkeypatch):
+def test_log_entry_budget_rejects_only_the_transactions_that_exceed_it(store, writer, monkeypatch):
     monkeypatch.setattr(limits, "GROUP_RANGE_EVENTS_MAX", 10)
     for agent in ("b", "c"):
         apply(store, *[writer.submit(write("a", agent=agent)) for _ in range(8)])
@@ -255,8 +255,8 @@ def test_a_log_entry_has_a_limit_too_and_others_in_it_go_on(store, writer, monke
     assert commits(store, writer, c)
 
 
-def test_it_commits_exactly_if_nobody_wrote_into_what_was_read():
-    """Against the plainest check: all versions of all keys."""
+def test_commits_if_and_only_if_the_range_is_unchanged():
+    """Compares with a brute-force check of all versions of all keys."""
     random = Random(5)
     outcomes = {True: 0, False: 0}
     for _ in range(300):

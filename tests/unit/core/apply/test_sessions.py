@@ -1,4 +1,4 @@
-"""Exactly once: an op id is decided once, whatever is lost, doubled, delayed or reordered."""
+"""Exactly-once commits, even if attempts are lost, duplicated, delayed or reordered."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def once(sequence, *operations, client=1, **more):
 
 
 def age(store, at_us):
-    """Time passes: two commits of somebody else, the second past what the first still guards."""
+    """Advances time with two commits of another client, the second past the first one's window."""
     send(store, once(1, client=98), at_us=at_us, born_at=store.head.commit_ts)
     send(store, once(1, client=99), at_us=at_us, born_at=store.head.commit_ts)
 
 
-def test_a_retry_gets_the_first_answer_and_changes_nothing(store):
+def test_retry_returns_the_original_result_and_changes_nothing(store):
     first = send(store, once(1))
     rows = {table: dict(rows) for table, rows in store.rows.tables.items()}
     assert send(store, once(1), at_us=START_US + 5) == first
@@ -56,13 +56,13 @@ def test_a_retry_gets_the_first_answer_and_changes_nothing(store):
     assert store.rows.tables == rows
 
 
-def test_a_retry_in_the_same_group_gets_the_first_answer(store):
+def test_retry_in_the_same_group_returns_the_original_result(store):
     answers = store.apply(group(submission(once(1)), submission(once(1))))[0]
     assert answers[0] == answers[1]
     assert store.head.commit_ts == 1
 
 
-def test_other_content_under_one_op_id_is_refused(store):
+def test_reused_op_id_with_different_content_is_rejected(store):
     send(store, once(1))
     answer = send(store, once(1, write("other")))
     assert answer.reason == Reason.OP_ID_REUSED
@@ -74,7 +74,7 @@ def test_a_conflict_stays_a_conflict(store):
     conflicting = once(2, preconditions=[version_is("k", 2)])
     assert send(store, conflicting).reason == Reason.CONFLICT
     send(store, once(3))
-    # The precondition would hold now; but the client was told "conflict".
+    # The precondition would hold now, but the client already got a conflict.
     again = send(store, conflicting)
     assert again.reason == Reason.CONFLICT
     assert store.head.commit_ts == 2
@@ -86,7 +86,7 @@ def test_sequences_may_come_in_any_order(store):
     assert send(store, once(2)).commit_ts == 2
 
 
-def test_other_content_is_refused_within_one_apply_too(store):
+def test_different_content_is_rejected_within_one_batch(store):
     same, other = once(1), once(1, write("other"))
     first, second, third = (
         store.apply(group(submission(same), submission(other)), group(submission(same)))[0]
@@ -121,8 +121,8 @@ def test_receipts_of_one_group_share_a_row(store):
     assert [send(store, once(number)).commit_ts for number in (1, 2, 3)] == [2, 3, 1]
 
 
-def test_a_receipt_is_found_behind_rows_that_lack_it(store):
-    """Sequences that come late leave rows in between, whose highest is above what is looked for."""
+def test_receipt_is_found_after_rows_that_lack_it(store):
+    """Late sequences create intermediate rows whose highest sequence exceeds the one sought."""
     for late in ((9, 1), (5,), (7, 2), (3,)):
         store.apply(group(*[submission(once(number)) for number in late]))
     assert [send(store, once(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [
@@ -132,7 +132,7 @@ def test_a_receipt_is_found_behind_rows_that_lack_it(store):
 
 
 class TestAcknowledged:
-    def test_what_is_acknowledged_is_refused(self, store):
+    def test_acknowledged_sequence_is_rejected(self, store):
         for sequence in (1, 2, 3):
             send(store, once(sequence))
         send(store, once(4), acknowledged=2)
@@ -140,35 +140,35 @@ class TestAcknowledged:
         assert send(store, once(3)).commit_ts == 3
         assert store.head.commit_ts == 4
 
-    def test_a_sequence_never_seen_but_acknowledged_is_refused(self, store):
+    def test_unseen_but_acknowledged_sequence_is_rejected(self, store):
         send(store, once(9), acknowledged=8)
         assert send(store, once(5)).reason == Reason.OP_ID_EXPIRED
 
-    def test_acknowledging_does_not_go_back(self, store):
+    def test_acknowledgement_never_decreases(self, store):
         send(store, once(9), acknowledged=8)
         send(store, once(10), acknowledged=1)
         assert send(store, once(5)).reason == Reason.OP_ID_EXPIRED
 
-    def test_a_leap_costs_no_more_than_there_is(self, store):
+    def test_large_acknowledgement_jump_is_cheap(self, store):
         send(store, once(1))
         assert isinstance(send(store, once(2**62), acknowledged=2**62 - 1), Committed)
         assert store.count(Table.RECEIPTS) == 2
 
 
 class TestAge:
-    def test_within_the_window_a_retry_is_answered(self, store):
+    def test_retry_within_the_window_succeeds(self, store):
         first = send(store, once(1))
         age(store, START_US + WINDOW_US)
         assert send(store, once(1), at_us=START_US + WINDOW_US) == first
 
-    def test_past_the_window_a_retry_is_refused(self, store):
+    def test_retry_after_the_window_is_rejected(self, store):
         send(store, once(1))
         age(store, START_US + WINDOW_US + 1)
         answer = send(store, once(1), at_us=START_US + WINDOW_US + 1)
         assert answer.reason == Reason.OP_ID_EXPIRED
         assert store.head.commit_ts == 3
 
-    def test_a_client_that_goes_on_keeps_its_session(self, store):
+    def test_active_client_keeps_its_session(self, store):
         send(store, once(1))
         send(store, once(2), at_us=START_US + WINDOW_US)
         age(store, START_US + WINDOW_US + 1)
@@ -177,7 +177,7 @@ class TestAge:
         assert send(store, once(2)).commit_ts == 2
         assert isinstance(send(store, once(3)), Committed)
 
-    def test_a_client_that_rested_too_long_must_start_anew(self, store):
+    def test_idle_client_needs_a_new_session(self, store):
         send(store, once(1))
         age(store, START_US + WINDOW_US + 1)
         assert store.rows.get(Table.SESSIONS, client_id(1)) is None
@@ -185,14 +185,14 @@ class TestAge:
         anew = once(1, client=7)
         assert isinstance(send(store, anew, born_at=store.head.commit_ts), Committed)
 
-    def test_a_client_made_before_the_floor_that_never_wrote_is_refused(self, store):
+    def test_client_born_before_the_floor_is_rejected(self, store):
         send(store, once(1))
         age(store, START_US + WINDOW_US + 1)
         assert send(store, once(1, client=7), born_at=1).reason == Reason.OP_ID_EXPIRED
         assert isinstance(send(store, once(1, client=8), born_at=2), Committed)
 
-    def test_a_conflict_of_a_session_that_is_gone_cannot_commit_later(self, store):
-        """The group that held only a conflict ends at the commit_ts its client was born at."""
+    def test_conflict_of_an_expired_session_cannot_commit_later(self, store):
+        """The group with only the conflict ends at the client's `born_at`."""
         send(store, once(1))
         conflicting = once(1, client=2, preconditions=[version_is("k", 2)])
         assert send(store, conflicting, born_at=1).reason == Reason.CONFLICT
@@ -210,7 +210,7 @@ class TestAge:
             assert answer.reason == Reason.CONFLICT
         assert store.head.commit_ts == 1
 
-    def test_only_some_groups_are_dropped_at_once_and_none_forgotten(self, store):
+    def test_groups_expire_in_bounded_steps_until_none_is_left(self, store):
         for number in range(1, 11):
             send(store, once(1, client=number), born_at=store.head.commit_ts)
         later_us = START_US + WINDOW_US + 1
@@ -223,12 +223,12 @@ class TestAge:
 
 
 class Client:
-    """Does what the SDK promises: counts up, acknowledges what it knows, starts anew when told."""
+    """Behaves like the SDK: counts sequences, acknowledges results, restarts when rejected."""
 
     def __init__(self, number, born_at):
         self.number, self.born_at = number, born_at
         self.sequence = 0
-        self.open = {}  # sequence -> transaction, no answer seen yet
+        self.open = {}  # sequence -> transaction, still without a result
 
     def begin(self, random):
         self.sequence += 1
@@ -241,7 +241,7 @@ class Client:
         return made, self.born_at, min(self.open) - 1
 
 
-def test_no_op_id_is_decided_twice_whatever_the_network_and_the_clock_do(monkeypatch):
+def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
     monkeypatch.setattr(limits, "RECEIPT_WINDOW_US", 100)
     for seed in range(150):
         with failure_context(f"seed {seed}"):
@@ -257,7 +257,7 @@ def _decide_once(random):
         client = random.choice(clients[-3:])
         if random.random() < 0.6 or not client.open:
             client.begin(random)
-        # Attempts are doubled and kept; old ones may arrive at any later time.
+        # Attempts are duplicated and kept; old ones may arrive at any later time.
         on_the_way += [client.attempt(random)] * random.choice([1, 1, 2])
         clock_us += random.choice([0, 1, 10, 50, -20, 150])
         arriving = [random.choice(on_the_way) for _ in range(random.randrange(4))]
@@ -283,7 +283,7 @@ def _note(clients, told, made, answer):
         told.setdefault(op_id, "never told")
         return
     if told.get(op_id) == "never told":
-        # Refused before, as too old: then it may not be decided now.
+        # Rejected as too old before, so it must not be decided now.
         raise AssertionError(f"{op_id} was refused as too old, and then decided")
     assert told.setdefault(op_id, answer) == answer
     client.open.pop(made.sequence, None)

@@ -1,4 +1,4 @@
-"""What ends by itself, case by case; tests/oracle/test_time_model.py mixes them at random."""
+"""TTLs and leases, case by case; tests/oracle/test_time_model.py combines them randomly."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TTL_US = 5_000_000
 
 
 class Log:
-    """One writer, and a leader that asks for ends."""
+    """One writer, and a leader that proposes expirations."""
 
     def __init__(self):
         self.store, self.writer = MemoryStore(), Writer()
@@ -34,11 +34,11 @@ class Log:
         return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
 
     def end(self, *endings, after_us=0):
-        submission = codec.encode_submission(Submission(0, 0, b"", endings=endings))
+        submission = codec.encode_submission(Submission(0, 0, b"", expirations=endings))
         return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
 
     def ends(self):
-        """All that a leader may ask for now."""
+        """All expirations that a leader may propose now."""
         timers = self.store.view().timers
         leases = [Expiration(key, lease.renewed_at) for key, lease in timers.leases()]
         return [*timers.expiries(), *leases]
@@ -74,7 +74,7 @@ def renewed(commit_ts, name="lock"):
 
 
 class TestValues:
-    def test_a_value_ends_by_an_event_once_the_log_has_come_to_its_time(self, log):
+    def test_value_expires_with_an_event_once_log_time_reaches_its_ttl(self, log):
         log.commit(lasting("k"))
         (due,) = log.ends()
         assert log.end(due, after_us=TTL_US - 1).versions == ()
@@ -84,7 +84,7 @@ class TestValues:
         *_, event = log.store.view().events()
         assert (event.txn_id, event.operations[0].kind) == ("expired", Kind.TOMBSTONE)
 
-    def test_an_end_that_comes_twice_ends_once(self, log):
+    def test_duplicate_expiration_is_ignored(self, log):
         log.commit(lasting("k"))
         (due,) = log.ends()
         assert log.end(due, due, after_us=TTL_US).versions == (2,)
@@ -92,23 +92,23 @@ class TestValues:
         assert log.store.head.commit_ts == 2
 
     @pytest.mark.parametrize("later", [write("k"), delete("k")])
-    def test_a_later_write_without_a_ttl_ends_the_earlier_one(self, log, later):
+    def test_later_write_without_a_ttl_cancels_the_ttl(self, log, later):
         log.commit(lasting("k"))
         log.commit(later)
         assert log.end(*log.ends(), after_us=TTL_US).versions == ()
         assert log.store.count(Table.EXPIRIES) == 0
 
-    def test_of_one_transaction_the_last_write_of_a_key_counts(self, log):
+    def test_last_write_of_a_key_in_a_transaction_decides(self, log):
         log.commit(lasting("k"), write("k"), lasting("j"), lasting("j", 2 * TTL_US))
         assert [end.number for end in log.ends()] == [START_US + 2 * TTL_US]
 
-    def test_a_fork_keeps_what_it_inherited(self, log):
+    def test_inherited_value_does_not_expire_in_the_fork(self, log):
         log.commit(lasting("k"))
         log.commit(mark(Fork("a", 1), agent="b"))
         log.end(*log.ends(), after_us=TTL_US)
         assert (log.keys("a"), log.keys("b")) == ([], ["k"])
 
-    def test_a_fork_keeps_what_it_inherited_from_an_earlier_generation_of_its_name(self, log):
+    def test_value_inherited_from_an_earlier_generation_does_not_expire(self, log):
         log.commit(lasting("k"))
         log.commit(mark(system_records.Removal()))
         log.commit(mark(Fork("a", 1), agent="a"))
@@ -117,7 +117,7 @@ class TestValues:
 
 
 class TestLeases:
-    def test_it_ends_only_at_the_renewal_that_the_leader_names(self, log):
+    def test_lease_expires_only_if_not_renewed_since(self, log):
         began = log.commit(taken()).commit_ts
         (early,) = log.ends()
         assert isinstance(log.commit(renewed(began)), Committed)
@@ -125,16 +125,16 @@ class TestLeases:
         assert log.end(*log.ends()).versions == (2,)
         assert log.ends() == []
 
-    def test_a_renewal_makes_no_event_and_comes_too_late_after_the_end(self, log):
+    def test_renewal_creates_no_event_and_fails_after_expiry(self, log):
         began = log.commit(taken()).commit_ts
         log.commit(renewed(began))
         assert log.store.head.commit_ts == began
         log.end(*log.ends())
         refused = log.commit(renewed(began))
         assert refused.reason == Reason.LEASE_LOST
-        assert "nobody holds it now" in refused.message
+        assert "it is free now" in refused.message
 
-    def test_who_lost_it_writes_nothing_and_is_told_who_has_it(self, log):
+    def test_former_holder_is_fenced_and_learns_the_new_holder(self, log):
         first = log.commit(taken()).commit_ts
         log.commit(returned())
         second = log.commit(taken(holder="next")).commit_ts
@@ -152,7 +152,7 @@ class TestLeases:
 
 
 class TestClaims:
-    def test_others_write_the_inbox_only(self, log):
+    def test_other_clients_may_write_only_the_inbox(self, log):
         began = log.commit(taken("", holder="owner")).commit_ts
         for operation in (
             write("k"),
@@ -165,12 +165,12 @@ class TestClaims:
         assert isinstance(log.commit(write("inbox/1")), Committed)
         assert isinstance(log.commit(write("k"), preconditions=[holds(began, "")]), Committed)
 
-    def test_a_value_of_an_owned_agent_expires(self, log):
+    def test_value_of_a_claimed_agent_expires(self, log):
         log.commit(lasting("k"), taken(""))
         (due, _) = log.ends()
         assert log.end(due, after_us=TTL_US).versions == (2,)
 
-    def test_they_are_counted_however_they_end(self, log):
+    def test_claim_count_is_correct_however_claims_end(self, log):
         log.commit(taken(""), taken("", agent="b"), taken("", agent="c"))
         log.commit(returned(""))
         key = latest_key("default", "b", system_records.LEASE)

@@ -13,7 +13,7 @@ from tests.helpers.served_node import run, serving
 
 
 def admins(served):
-    return [user for user in served.node.access().marks.values() if user.name == "admin"]
+    return [user for user in served.node.access().records.values() if user.name == "admin"]
 
 
 def test_each_digest_makes_an_admin_once(tmp_path):
@@ -26,7 +26,7 @@ def test_each_digest_makes_an_admin_once(tmp_path):
                 await FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
 
             await look()
-            assert served.node.access().marks == {}
+            assert served.node.access().records == {}
             await look("first")
             (admin,) = admins(served)
             assert [token.digest for token in admin.tokens] == [digest_of("first").hex()]
@@ -63,9 +63,9 @@ def test_a_file_without_a_digest_is_proposed_once(tmp_path):
         async with serving(tmp_path) as served:
             (tmp_path / FILE).write_text("a token, not its digest")
             first_admin = FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
-            with pytest.raises(RequestError, match="is none"):
+            with pytest.raises(RequestError, match="is invalid"):
                 await first_admin.look()
             await first_admin.look()
-            assert served.node.access().marks == {}
+            assert served.node.access().records == {}
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""current.json says which database is in use; damage to it is refused in words."""
+"""current.json names the database in use; corruption of it is rejected with a clear error."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def used(path):
     return directory
 
 
-def test_a_start_writes_anew_what_it_has_read(path, used):
-    # It may be in memory only, if the last sync of it failed.
+def test_open_rewrites_the_file_it_read(path, used):
+    # It may be only in the page cache if its last fsync failed.
     before = (path / "current.json").stat().st_ino
     again = StoreDirectory(path)
     assert (path / "current.json").stat().st_ino != before
@@ -41,21 +41,21 @@ def test_a_new_directory_is_not_ready(path):
     )
 
 
-def test_a_first_database_that_was_not_finished_is_made_again(path):
+def test_unfinished_first_database_is_created_again(path):
     StoreDirectory(path).database.mkdir()
     directory = StoreDirectory(path)
     assert not directory.ready
     assert not directory.database.exists()
 
 
-def test_what_was_marked_is_read_again(used, path):
+def test_recorded_state_survives_reopening(used, path):
     used.mark_durable(7)
     used.mark_durable(3)
     again = StoreDirectory(path)
     assert (again.ready, again.durable_index, again.database) == (True, 7, path / "db-1")
 
 
-def test_a_switch_takes_the_database_moved_in(used, path, tmp_path):
+def test_switch_uses_the_database_that_was_moved_in(used, path, tmp_path):
     (tmp_path / "new").mkdir()
     moved = used.move_in(tmp_path / "new")
     assert used.database == path / "db-1"
@@ -71,13 +71,13 @@ def test_a_database_moved_in_but_not_switched_to_is_removed(used, path, tmp_path
     assert not moved.exists()
 
 
-def test_a_missing_name_is_refused(used, path):
+def test_missing_current_json_is_rejected(used, path):
     (path / "current.json").unlink()
-    with pytest.raises(StoreOpenError, match=r"current\.json, which names it, is missing"):
+    with pytest.raises(StoreOpenError, match=r"current\.json, is missing"):
         StoreDirectory(path)
 
 
-def test_another_format_is_refused_in_words(used, path):
+def test_unknown_format_is_rejected(used, path):
     from msgspec import structs
 
     current = used._current
@@ -85,11 +85,11 @@ def test_another_format_is_refused_in_words(used, path):
     fields = json.loads((path / "current.json").read_bytes())
     fields |= {"format": 3, "checksum": later.sum()}
     (path / "current.json").write_text(json.dumps(fields))
-    with pytest.raises(StoreOpenError, match="format 3, and this program knows 2 only"):
+    with pytest.raises(StoreOpenError, match="format 3, and this release supports only 2"):
         StoreDirectory(path)
 
 
-def test_every_flipped_bit_is_refused(used, path):
+def test_every_flipped_bit_is_rejected(used, path):
     used.mark_durable(12)
     file = path / "current.json"
     whole = file.read_bytes()
@@ -102,7 +102,7 @@ def test_every_flipped_bit_is_refused(used, path):
         assert used.database.exists()
 
 
-# -- A directory that lives as long as its process
+# -- Temporary directories
 
 
 SCRIPT = """
@@ -122,7 +122,7 @@ def _temporary_files_here(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
 
-def test_it_is_there_until_it_is_removed():
+def test_temporary_directory_exists_until_removed():
     home = TemporaryDirectory()
     (home.path / "folder").mkdir()
     (home.path / "folder" / "file").write_text("x")
@@ -132,7 +132,7 @@ def test_it_is_there_until_it_is_removed():
     assert not home.path.exists()
 
 
-def test_two_do_not_meet():
+def test_temporary_directories_are_distinct():
     one, other = TemporaryDirectory(), TemporaryDirectory()
     assert one.path != other.path
     assert one.path.exists()
@@ -140,7 +140,7 @@ def test_two_do_not_meet():
     other.remove()
 
 
-def test_the_leftover_of_a_killed_process_is_removed_but_not_that_of_a_living_one(tmp_path):
+def test_only_leftovers_of_dead_processes_are_removed(tmp_path):
     process = subprocess.Popen(
         [sys.executable, "-c", SCRIPT, str(tmp_path)], stdout=subprocess.PIPE, text=True
     )
@@ -154,14 +154,14 @@ def test_the_leftover_of_a_killed_process_is_removed_but_not_that_of_a_living_on
     assert not left.exists()
 
 
-def test_a_removal_that_was_cut_short_is_finished(tmp_path):
+def test_interrupted_removal_is_completed(tmp_path):
     left = tmp_path / "statehouse-memory-x"
     left.mkdir()
     TemporaryDirectory().remove()
     assert not left.exists()
 
 
-def test_a_link_is_never_followed(tmp_path):
+def test_symlinks_are_never_followed(tmp_path):
     database = tmp_path / "in use"
     for folder in (database, database / "db-1"):
         folder.mkdir()
@@ -176,7 +176,7 @@ def test_a_link_is_never_followed(tmp_path):
     assert not left.exists()
 
 
-def test_what_is_not_a_leftover_stays(tmp_path):
+def test_unrelated_files_are_kept(tmp_path):
     other = tmp_path / "statehouse-memory-y"
     other.mkdir()
     (other / "somebody's").write_text("x")

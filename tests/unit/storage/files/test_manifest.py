@@ -1,4 +1,4 @@
-"""RocksDB's list of its files is read before RocksDB does: whole, torn at its end, or damaged."""
+"""The MANIFEST is checked before RocksDB reads it: complete, torn at its end, or corrupt."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from statehouse_server.core.keys import Table
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files import manifest
-from statehouse_server.storage.files.manifest import manifest_is_whole
+from statehouse_server.storage.files.manifest import manifest_is_complete
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
@@ -21,7 +21,7 @@ from tests.unit.storage.test_state_store import Log, write
 
 @pytest.fixture
 def file(tmp_path):
-    """The manifest of a database with many flushes behind it."""
+    """The manifest of a database after many flushes."""
     database = Database(tmp_path / "db", create=True)
     for number in range(30):
         database.write([(Table.EVENTS, b"%d" % number, b"x")], [])
@@ -41,11 +41,11 @@ def records(content):
     return [place for place in range(len(content)) if manifest._is_record(content, place)]
 
 
-def test_a_whole_one_is_whole(file):
-    assert manifest_is_whole(file.parent)
+def test_intact_manifest_is_complete(file):
+    assert manifest_is_complete(file.parent)
 
 
-def test_records_go_on_over_blocks(file):
+def test_records_span_blocks(file):
     content = file.read_bytes()
     first_bytes = records(content)[1]
     filler = content[:first_bytes]
@@ -54,11 +54,11 @@ def test_records_go_on_over_blocks(file):
         left = 32 * 1024 - len(blocks) % (32 * 1024)
         blocks += bytes(left) if left < 7 else filler if left >= len(filler) else part(left)
     file.write_bytes(blocks)
-    assert manifest_is_whole(file.parent)
+    assert manifest_is_complete(file.parent)
     blocks[40_000] ^= 1
     file.write_bytes(blocks)
-    with pytest.raises(StoreOpenError, match="is damaged: the record at byte"):
-        manifest_is_whole(file.parent)
+    with pytest.raises(StoreOpenError, match="is corrupt: the record at byte"):
+        manifest_is_complete(file.parent)
 
 
 def part(record_bytes):
@@ -67,17 +67,17 @@ def part(record_bytes):
     return manifest._HEADER.pack(checksum, record_bytes - 7, 2) + content[1:]
 
 
-def test_one_cut_inside_its_last_record_is_torn(file):
+def test_truncated_last_record_is_torn(file):
     content = file.read_bytes()
     last = records(content)[-1]
     for cut in range(last + 1, len(content)):
         file.write_bytes(content[:cut])
-        assert not manifest_is_whole(file.parent)
+        assert not manifest_is_complete(file.parent)
     file.write_bytes(content[:last] + bytes(len(content) - last))
-    assert not manifest_is_whole(file.parent)
+    assert not manifest_is_complete(file.parent)
 
 
-def test_every_flip_before_the_last_record_is_damage(file):
+def test_every_flip_before_the_last_record_is_corruption(file):
     content = file.read_bytes()
     last = records(content)[-1]
     random = Random(1)
@@ -85,29 +85,29 @@ def test_every_flip_before_the_last_record_is_damage(file):
         broken = bytearray(content)
         broken[place] ^= 1 << random.randrange(8)
         file.write_bytes(broken)
-        with pytest.raises(StoreOpenError, match=r"MANIFEST-\d+ is damaged"):
-            manifest_is_whole(file.parent)
+        with pytest.raises(StoreOpenError, match=r"MANIFEST-\d+ is corrupt"):
+            manifest_is_complete(file.parent)
 
 
 @pytest.mark.parametrize(
     "name", [b"", b"MANIFEST-", b"MANIFEST-1", b"../../etc/passwd\n", b"\xff\n"]
 )
-def test_a_pointer_to_nothing_is_refused(file, name):
+def test_dangling_current_file_is_rejected(file, name):
     (file.parent / "CURRENT").write_bytes(name)
     with pytest.raises(StoreOpenError, match="names no manifest"):
-        manifest_is_whole(file.parent)
+        manifest_is_complete(file.parent)
 
 
-def test_a_missing_one_is_refused(file):
+def test_missing_manifest_is_rejected(file):
     file.unlink()
     with pytest.raises(StoreOpenError, match="cannot be read"):
-        manifest_is_whole(file.parent)
+        manifest_is_complete(file.parent)
     (file.parent / "CURRENT").unlink()
-    with pytest.raises(StoreOpenError, match="CURRENT is damaged"):
-        manifest_is_whole(file.parent)
+    with pytest.raises(StoreOpenError, match="CURRENT is corrupt"):
+        manifest_is_complete(file.parent)
 
 
-def test_files_a_torn_manifest_forgot_are_missed_and_stay(tmp_path):
+def test_files_lost_by_a_torn_manifest_are_detected_and_kept(tmp_path):
     """RocksDB alone would open without them, and delete them."""
     with closing(StateStore(tmp_path / "state", now_us=lambda: START_US)) as store:
         log = Log(store)
@@ -127,7 +127,7 @@ def test_files_a_torn_manifest_forgot_are_missed_and_stay(tmp_path):
         assert sorted(path.glob("*.sst")) == tables
 
 
-def test_a_torn_end_that_cost_nothing_is_accepted(tmp_path):
+def test_torn_end_without_data_loss_is_accepted(tmp_path):
     with closing(StateStore(tmp_path / "state", now_us=lambda: START_US)) as store:
         Log(store).commit(write("k"))
     (file,) = (tmp_path / "state" / "db-1").glob("MANIFEST-*")

@@ -1,4 +1,4 @@
-"""An agent's record is proven before it is read: what was changed or cut out is refused."""
+"""Verified reads reject history that was altered or removed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def store(tmp_path):
 
 
 def read(store, agent="a", known=(0, b""), at=None):
-    """What a verified read gives: each key with its value."""
+    """Returns the keys and values of a verified read."""
     with store.view() as view:
         for _ in view.prove("default", agent, (), *known):
             pass
@@ -52,7 +52,7 @@ def latest(version, commit_ts, kind=Kind.JSON):
     return codec.encode_latest(version, commit_ts, kind, START_US)
 
 
-def test_a_sound_record_is_read(store):
+def test_intact_history_is_read(store):
     assert read(store) == {"k": b"4", "once": b"2"}
     assert read(store, "b") == {"k": b"5"}
     assert read(store, "nobody") == {}
@@ -66,7 +66,7 @@ def change(store, commit_ts=4, agent="a"):
 
 
 @pytest.mark.parametrize("is_proven", [False, True])
-def test_a_changed_value_is_refused_when_it_is_read(store, is_proven):
+def test_altered_value_is_rejected_on_read(store, is_proven):
     if is_proven:
         read(store)
     change(store)
@@ -83,23 +83,23 @@ def test_a_changed_value_is_refused_when_it_is_read(store, is_proven):
     [latest(3, 3), latest(5, 6, Kind.TOMBSTONE), None],
     ids=["an earlier version", "deleted", "never written"],
 )
-def test_a_key_that_is_listed_wrongly_is_refused(store, forged):
-    """The records stay as they are: only the list by which reads find them is forged."""
+def test_forged_latest_row_is_rejected(store, forged):
+    """The records are intact: only the key index is forged."""
     if forged is None:
         store.rows.write([], [(Table.LATEST, LATEST)])
     else:
         store.rows.write([(Table.LATEST, LATEST, forged)], [])
-    assert "version 4 of key 'k' is not listed as its last one" in fault(store)[1]
+    assert "version 4 of key 'k' is not indexed as its latest" in fault(store)[1]
 
 
-def test_a_key_that_is_not_listed_as_live_is_refused(store):
+def test_key_missing_from_the_live_index_is_rejected(store):
     store.rows.write([], [(Table.LIVE, LATEST)])
-    assert "'k' is not listed" in fault(store)[1]
+    assert "'k' is not indexed" in fault(store)[1]
 
 
 @pytest.mark.parametrize("is_thorough", [False, True])
-def test_a_commit_that_was_cut_out_is_missed(store, is_thorough):
-    """Also if it is no longer listed among the agent's, for versions leave no gap."""
+def test_removed_commit_is_detected(store, is_thorough):
+    """Even if it is also removed from the agent's index, because versions are consecutive."""
     gone = [(Table.RECORDS, record_key(latest_key("default", "a", "once"), 2, 1))]
     gone += [(Table.RECORDS, record_key(LATEST, 2, 2))]
     gone += [(table, latest_key("default", "a", "once")) for table in (Table.LATEST, Table.LIVE)]
@@ -110,8 +110,8 @@ def test_a_commit_that_was_cut_out_is_missed(store, is_thorough):
     assert expected in fault(store)[1]
 
 
-def test_an_event_that_was_written_anew_does_not_fit_the_next(store):
-    """Value, event and its hash agree with one another, but the next event was built on another."""
+def test_rewritten_event_breaks_the_link_to_the_next(store):
+    """Value, event and hash are consistent, but the next event links to the original hash."""
     key = record_key(latest_key("default", "b", "k"), 5, 1)
     before, row = (store.rows.get(Table.EVENTS, u64(number)) for number in (4, 5))
     value = store.rows.get(Table.RECORDS, key)
@@ -122,20 +122,22 @@ def test_an_event_that_was_written_anew_does_not_fit_the_next(store):
     store.rows.write([(Table.EVENTS, u64(5), event), (Table.RECORDS, key, forged)], [])
     at, text = fault(store, agent="b")
     assert at == 6
-    assert "commit_ts 6 has another hash" in text
+    assert "commit_ts 6 has the wrong hash" in text
 
 
-def test_history_must_hold_the_commit_that_a_client_knows(store):
+def test_history_must_contain_the_commit_that_a_client_has_seen(store):
     with store.view() as view:
         known = 4, view.chain_hash_at(4)
     assert read(store, known=known)
-    assert "another commit than the client knows" in fault(store, known=(4, bytes(32)))[1]
+    assert (
+        "differs from the commit that the client has seen" in fault(store, known=(4, bytes(32)))[1]
+    )
     at, text = fault(store, known=(7, bytes(32)))
     assert at == 7
-    assert "ends at commit_ts 6, and it had come to 7" in text
+    assert "ends at commit_ts 6, but the client has seen 7" in text
 
 
-def test_the_end_of_an_agent_cannot_be_cut_off_before_a_client_that_knows_it(store):
+def test_truncated_agent_history_is_detected_by_a_client_that_saw_it(store):
     with store.view() as view:
         known = 4, view.chain_hash_at(4)
     gone = [
@@ -144,25 +146,25 @@ def test_the_end_of_an_agent_cannot_be_cut_off_before_a_client_that_knows_it(sto
     ]
     store.rows.write([(Table.LATEST, LATEST, latest(3, 3))], gone)
     assert read(store)["k"] == b"3"
-    assert "not listed among the agent's commits" in fault(store, known=known)[1]
+    assert "not indexed among the agent's commits" in fault(store, known=known)[1]
 
 
 @pytest.mark.parametrize("is_proven", [False, True])
-def test_a_version_that_was_cut_out_of_the_past_is_missed(store, is_proven):
-    """Else the one before it would be served in its place."""
+def test_removed_past_version_is_detected(store, is_proven):
+    """Otherwise the previous version would be served instead."""
     if is_proven:
         read(store)
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 3, 3))])
     assert read(store) == {"k": b"4", "once": b"2"}
     assert read(store, at=1)["k"] == b"1"
-    for at in (2, 3):  # Nobody can tell any more since when it was there.
+    for at in (2, 3):  # The start of the missing version is unknown.
         assert "version 3 of key 'k' is missing" in fault(store, at=at)[1]
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 4, 4))])
     assert "version 4 of key 'k' is missing" in fault(store)[1]
 
 
 def events_read(store, *keys):
-    """How many events a verified read of an agent looks at before it answers."""
+    """Returns how many events a verified read of an agent examines."""
     with store.view() as view:
         checked = []
         event = view._events.row
@@ -171,7 +173,7 @@ def events_read(store, *keys):
         return len(set(checked))
 
 
-def test_an_agent_is_proven_once_and_a_key_that_was_just_written_at_once(store):
+def test_agent_is_verified_once_and_a_recent_key_cheaply(store):
     for number in range(40):
         store.commit(store.writer.submit(write("later", str(number).encode())))
     assert events_read(store, "later") == 2
@@ -183,7 +185,7 @@ def test_an_agent_is_proven_once_and_a_key_that_was_just_written_at_once(store):
     assert read(store)["k"] == b"7"
 
 
-def test_an_agent_that_begins_anew_as_a_fork_is_proven_with_its_new_past(store):
+def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):
     read(store)
     store.commit(store.writer.submit(mark(Removal())))
     assert read(store) == {}
@@ -193,7 +195,7 @@ def test_an_agent_that_begins_anew_as_a_fork_is_proven_with_its_new_past(store):
     assert fault(store)[0] == 5
 
 
-def test_a_name_that_is_used_anew_while_it_is_read_is_no_forgery(store):
+def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
     with store.view() as view:
         store.commit(store.writer.submit(mark(Removal())))
         store.commit(store.writer.submit(write("once")))
@@ -202,7 +204,7 @@ def test_a_name_that_is_used_anew_while_it_is_read_is_no_forgery(store):
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_each_version_of_a_key_is_proven_when_its_history_is_read(store, newest_first):
+def test_history_read_verifies_each_version(store, newest_first):
     def values():
         with store.view() as view:
             for _ in view.prove("default", "a"):
@@ -219,7 +221,7 @@ def test_each_version_of_a_key_is_proven_when_its_history_is_read(store, newest_
         values()
 
 
-def test_a_key_that_is_written_while_its_history_is_read_is_sound(store, monkeypatch):
+def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeypatch):
     writer, last = Writer(2), store.rows.last
 
     def last_before_a_commit(_rows, *place):

@@ -1,4 +1,4 @@
-"""The check of a node's own record: it tells how far it is, and the first thing that is wrong."""
+"""Verification of a node's history reports progress and the first error."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def of_agent(view, agent):
     return last(view.verify(namespace="default", agent_id=agent))
 
 
-def test_a_sound_record_is_found_sound(store):
+def test_intact_history_verifies(store):
     with store.view() as view:
         assert last(view.verify()) == VerifyRow(5, 5, view.chain_head, finished=True)
         assert last(view.verify(after=3)) == VerifyRow(2, 5, view.chain_head, finished=True)
@@ -51,26 +51,26 @@ def test_a_sound_record_is_found_sound(store):
         assert of_agent(view, "nobody") == VerifyRow(0, 0, bytes(32), finished=True)
 
 
-def test_a_view_checks_no_more_than_it_sees(store):
+def test_view_verifies_only_up_to_its_commit(store):
     with store.view() as view:
         store.commit(Writer(2).submit(write("k")))
         store.rows.write([(Table.EVENTS, u64(6), b"\x00" * 40)], [])
         assert not last(view.verify()).fault
 
 
-def test_odd_questions_are_refused(store):
+def test_invalid_arguments_are_rejected(store):
     with store.view() as view:
         for odd in ({"namespace": "default"}, {"agent_id": "a"}):
-            with pytest.raises(ValueError, match="everything, or one agent"):
+            with pytest.raises(ValueError, match="a namespace and an agent, or neither"):
                 view.verify(**odd)
         for after in (-1, 6):
             with pytest.raises(ValueError, match="not between 0 and 5"):
                 view.verify(after)
-        with pytest.raises(ValueError, match="from its first"):
+        with pytest.raises(ValueError, match="cannot be combined"):
             view.verify(1, "default", "a")
 
 
-def test_a_changed_event_is_named(store):
+def test_altered_event_is_reported(store):
     row = store.rows.get(Table.EVENTS, u64(3))
     for place in (0, 40, len(row) - 1):
         changed = row[:place] + bytes([row[place] ^ 1]) + row[place + 1 :]
@@ -79,28 +79,29 @@ def test_a_changed_event_is_named(store):
             found = last(view.verify())
             assert (found.bad_commit_ts, found.events, found.through) == (3, 2, 2)
             assert found.chain_hash == view.chain_hash_at(2)
-            assert "commit_ts 3 has another hash" in found.fault
+            assert "commit_ts 3 has the wrong hash" in found.fault
             assert of_agent(view, "a").bad_commit_ts == of_agent(view, "b").bad_commit_ts == 3
             assert not last(view.verify(after=3)).fault or place < 32
 
 
-def test_an_event_that_was_written_anew_with_its_hash_breaks_the_next(store):
+def test_rewritten_event_breaks_the_link_to_the_next(store):
     previous, row = (store.rows.get(Table.EVENTS, u64(number)) for number in (1, 2))
     body = row[32:].replace(b"k", b"j")
     forged = event_hash(previous[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(2), forged)], [])
     with store.view() as view:
         found = last(view.verify())
-        # The value told of is not there; with that forged too, the chain would break at 3.
+        # The value that it describes is missing; if that were forged too, the chain would break at
+        # 3.
         assert (found.bad_commit_ts, found.through) == (2, 1)
         assert last(view.verify(after=2)).bad_commit_ts == 3
         assert of_agent(view, "a").bad_commit_ts == 3
 
 
-def test_a_lost_event_is_named(store):
+def test_missing_event_is_reported(store):
     store.rows.write([], [(Table.EVENTS, u64(2))])
     with store.view() as view:
-        assert last(view.verify()).fault == "the event of commit_ts 2 is not there"
+        assert last(view.verify()).fault == "the event of commit_ts 2 is missing"
         found = of_agent(view, "a")
         assert (found.bad_commit_ts, found.through) == (2, 1)
         assert "commit_ts 2 is not in the database" in found.fault
@@ -111,13 +112,13 @@ def test_a_lost_event_is_named(store):
         assert "ends before commit_ts 5" in last(view.verify()).fault
 
 
-def test_a_changed_or_lost_value_is_named(store):
+def test_altered_or_missing_value_is_reported(store):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
         found = last(view.verify())
-        text = "the value of version 2 of key 'k' has another hash"
+        text = "the value of version 2 of key 'k' has the wrong hash"
         assert (found.bad_commit_ts, found.fault) == (3, text)
         assert not of_agent(view, "a").fault
         assert of_agent(view, "b").bad_commit_ts == 3
@@ -126,7 +127,7 @@ def test_a_changed_or_lost_value_is_named(store):
         assert "version 2 of key 'k' is not in the database" in last(view.verify()).fault
 
 
-def test_a_value_is_checked_of_what_comes_after_too(store):
+def test_values_are_checked_in_an_incremental_verification(store):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
@@ -136,20 +137,20 @@ def test_a_value_is_checked_of_what_comes_after_too(store):
 
 
 @pytest.mark.parametrize("place", [0, 8])
-def test_a_record_of_another_kind_or_time_is_named(store, place):
+def test_record_with_wrong_kind_or_time_is_reported(store, place):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
     changed = row[:place] + bytes([row[place] ^ 1]) + row[place + 1 :]
     store.rows.write([(Table.RECORDS, key, changed)], [])
     with store.view() as view:
         found = last(view.verify())
-        text = "version 2 of key 'k' is of another kind or time"
+        text = "version 2 of key 'k' has a different kind or timestamp than its event"
         assert (found.bad_commit_ts, found.fault) == (3, text)
         assert of_agent(view, "b").bad_commit_ts == 3
 
 
-def test_a_lost_delete_is_named(store):
-    """Without its record, what was deleted would be there again for whoever reads as of then."""
+def test_missing_tombstone_is_reported(store):
+    """Without its tombstone, the deleted value would reappear in historical reads."""
     store.rows.write([], [(Table.RECORDS, record_key(latest_key("default", "f", "k"), 5, 2))])
     with store.view() as view:
         found = last(view.verify())
@@ -157,7 +158,7 @@ def test_a_lost_delete_is_named(store):
         assert "version 2 of key 'k' is not in the database" in found.fault
 
 
-def test_values_that_changed_places_are_found(store):
+def test_swapped_values_are_detected(store):
     keys = [
         record_key(latest_key("default", name, "k"), at, 1) for name, at in (("a", 1), ("b", 2))
     ]
@@ -198,7 +199,7 @@ def test_a_stray_record_is_found_when_the_event_it_names_cannot_be_read(store, e
         assert found.fault == "there is a version 3 without an event"
 
 
-def test_a_stray_record_beside_a_changed_value_does_not_hide_it(store):
+def test_stray_record_does_not_hide_an_altered_value(store):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
     stray = record_key(latest_key("default", "a", "k"), 1, 3)
@@ -207,7 +208,7 @@ def test_a_stray_record_beside_a_changed_value_does_not_hide_it(store):
         assert "the value of version 2 of key 'k'" in last(view.verify()).fault
 
 
-def test_a_head_that_names_another_event_is_reported(store):
+def test_head_with_the_wrong_hash_is_reported(store):
     with store.view() as view:
         view.chain_head = bytes(32)
         found = last(view.verify())
@@ -243,7 +244,7 @@ def test_it_reports_progress(store, monkeypatch):
         assert [row is None for row in agent] == [True, False, True, False, False]
 
 
-def test_large_values_make_it_yield_as_many_rows_do(store, monkeypatch):
+def test_large_values_cause_yields_like_many_rows(store, monkeypatch):
     monkeypatch.setattr(table_rows, "YIELD_AFTER_BYTES", 1)
     with store.view() as view:
         assert list(view.verify()).count(None) == 5 + 6
@@ -251,7 +252,7 @@ def test_large_values_make_it_yield_as_many_rows_do(store, monkeypatch):
 
 @pytest.fixture
 def everything_there_is():
-    """One of all that is ever recorded, in dictionaries."""
+    """An in-memory store with every kind of row."""
     made, writer = Dictionaries(None), Writer()
     made.commit(writer.submit(write("k", b'{"x":1}'), write("j", b"1", agent="b")))
     made.commit(
@@ -287,7 +288,7 @@ def test_every_changed_byte_and_every_lost_row_is_found(everything_there_is):
         assert not last(view.verify()).fault
 
 
-def test_every_row_in_another_place_is_found(everything_there_is):
+def test_every_misplaced_row_is_found(everything_there_is):
     store = everything_there_is
     records = dict(store.rows.tables[Table.RECORDS])
     for key, row in records.items():

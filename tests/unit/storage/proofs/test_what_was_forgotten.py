@@ -1,4 +1,4 @@
-"""A record from which things were erased, trimmed and removed is sound, and tampering is found."""
+"""History verifies after erasure, trimming and removal, and tampering is still detected."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ DAY_US = 24 * 60 * 60 * 1_000_000
 
 
 class History:
-    """What operators do to one store, a day each."""
+    """Operator actions on one store, a day apart."""
 
     def __init__(self, store):
         self.store = store
@@ -63,7 +63,7 @@ class History:
         self.commit(write("k", b'"anew"'), write("other", b'"anew"'))
 
     def faults(self):
-        """What `verify` finds, of everything and of each agent; and verified reads."""
+        """The errors from `verify`, overall and per agent, and from verified reads."""
         found = []
         with self.store.view() as view:
             for agent in (None, "a", "f", "other"):
@@ -93,7 +93,7 @@ STEPS = ("erase", "trim", "remove")
 
 
 @pytest.mark.parametrize("order", list(permutations(STEPS)), ids="-".join)
-def test_it_is_sound_after_each_step(history, order):
+def test_history_verifies_after_each_step(history, order):
     for step in order:
         getattr(history, step)()
         assert history.faults() == [], step
@@ -105,15 +105,15 @@ def test_it_is_sound_after_each_step(history, order):
     assert history.faults() == []
 
 
-def test_it_is_sound_where_values_are_erased_before_and_after_a_removal(history):
+def test_history_verifies_with_erasures_around_a_removal(history):
     history.erase(key="k")
     history.remove()
     history.erase(key="l")
     assert history.faults() == []
 
 
-def test_a_check_stays_quick_while_history_is_trimmed(history, monkeypatch):
-    """Only where its two sums differ is each record looked up, which takes much longer."""
+def test_verification_stays_on_the_fast_path_during_trimming(history, monkeypatch):
+    """Records are looked up one by one, which is much slower, only if the two sums differ."""
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     looked_up = []
     monkeypatch.setattr(Verification, "_check_record", lambda *args: looked_up.append(args) or 0)
@@ -129,8 +129,8 @@ def test_a_check_stays_quick_while_history_is_trimmed(history, monkeypatch):
 
 
 @pytest.mark.parametrize("parent", ["a", "f", "p"])
-def test_it_is_sound_where_a_removed_agent_goes_on_as_a_fork(history, parent):
-    """Also of itself, or of its own fork; commits that wrote to several agents are among them."""
+def test_history_verifies_when_a_removed_name_is_reused_for_a_fork(history, parent):
+    """Includes forks of itself and of its own fork, and commits that wrote to several agents."""
     history.commit(write("k", b"6"), write("k", b"6", agent="f"), write("k", b"6", agent="p"))
     history.commit(write("k", b"7"), write("k", b"7", agent="f"))
     history.remove()
@@ -151,7 +151,7 @@ def test_it_is_sound_where_a_removed_agent_goes_on_as_a_fork(history, parent):
 
 
 @pytest.mark.parametrize("with_digest", [True, False])
-def test_a_present_value_is_not_taken_for_trimmed(history, with_digest):
+def test_current_value_cannot_pass_as_trimmed(history, with_digest):
     history.trim()
     key = record_key(latest_key("default", "a", "k"), 3, 3)
     row = trimmed_record(history.store.rows.get(Table.RECORDS, key), with_digest=with_digest)
@@ -161,8 +161,8 @@ def test_a_present_value_is_not_taken_for_trimmed(history, with_digest):
 
 
 @pytest.mark.parametrize("with_digest", [True, False])
-def test_nothing_is_taken_for_trimmed_that_no_rule_was_for(history, with_digest):
-    """Though others were trimmed: `a` has the same keys as `ab`."""
+def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
+    """Even though others were trimmed: `a` has the same keys as `ab`."""
     history.commit(write("k", b"1", agent="ab"))
     history.commit(write("k", b"2", agent="ab"))
     history.commit(mark(Rule("ab", "", versions=1)))
@@ -186,8 +186,8 @@ def test_nothing_is_taken_for_trimmed_that_no_rule_was_for(history, with_digest)
         assert any(row.fault for row in view.verify() if row)
 
 
-def test_a_forged_rule_lets_nothing_pass_for_trimmed(history):
-    """Nor where one agent is verified, whose events are not beside the forged one."""
+def test_forged_rule_does_not_excuse_missing_values(history):
+    """Also when verifying one agent whose events are not adjacent to the forged one."""
     for _ in range(3):
         history.commit(write("k", agent="other"))
     forger, writer = Dictionaries(None), Writer()
@@ -202,7 +202,7 @@ def test_a_forged_rule_lets_nothing_pass_for_trimmed(history):
         assert any(row.fault for row in view.verify(0, "default", "a") if row)
 
 
-def test_no_event_is_missing_where_there_never_was_a_rule(history):
+def test_missing_event_is_reported_if_no_rule_ever_existed(history):
     rows, place = history.store.rows, u64(2)
     event = codec.decode_event(rows.get(Table.EVENTS, place))
     its_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
@@ -215,7 +215,7 @@ def test_no_event_is_missing_where_there_never_was_a_rule(history):
     )
     with history.store.view() as view:
         (fault,) = [row.fault for row in view.verify() if row and row.fault]
-    assert fault == "events are missing, and no rule ever said so"
+    assert fault == "events are missing, and no retention rule was ever set"
 
 
 def test_an_erasure_does_not_account_for_deletes_of_what_it_spared(history):

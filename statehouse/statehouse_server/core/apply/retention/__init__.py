@@ -1,1 +1,1 @@
-"""Forgets values: those that somebody erased, and history that no rule keeps."""
+"""Trims the history that retention rules no longer keep."""

@@ -1,15 +1,18 @@
-"""Finds which points of an agent are needed by labels and forks.
+"""Tracks the points in history that labels and forks pin against trimming.
 
-Each such mark leaves a row for the agent and one for each ancestor that its state is read from. The
-rows are never corrected: one counts only while its mark is the one that made it.
+Each label or fork writes a pin row for its agent and for each ancestor that its state is read from.
+Pin rows are never updated: one is valid only while the system record that wrote it is current.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
+from statehouse_server.core.apply.agents import Agents
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention.watermarks import watermark_of
 from statehouse_server.core.codec import decode_event, decode_record_header
 from statehouse_server.core.feature_levels import (
@@ -21,30 +24,22 @@ from statehouse_server.core.keys import (
     Table,
     agent_key,
     agent_of,
+    decode_record_suffix,
     names,
     namespace_of,
     number_of,
     record_key,
-    record_place,
     terminated,
     u64,
 )
-from statehouse_server.core.model import Kind
+from statehouse_server.core.model import Kind, Transaction
 from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, decode_system_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse_server.core.apply.agents import Agents
-    from statehouse_server.core.apply.commits import Commits
-    from statehouse_server.core.model import Transaction
-    from statehouse_server.core.view import Delete, Put, StoredRows
-
+from statehouse_server.core.view import Delete, Put, StoredRows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _FORK: Final = terminated(FORK)
 MERGED: Final = "merged"
-"""Labels that a merge has set begin so."""
+"""Name prefix of the labels that merges set."""
 _MERGED: Final = f"{MERGED}/"
 _MERGED_KEYS: Final = f"{MERGED}-keys/"
 MERGE_PREFIXES: Final = (_MERGED_KEYS, _MERGED)
@@ -53,53 +48,60 @@ _MERGE_KEYS: Final = tuple(LABEL + prefix for prefix in MERGE_PREFIXES)
 _decode_names = msgspec.json.Decoder(list[str]).decode
 
 Points = list[tuple[bytes, int]]
-"""Agents, by their keys, each with a commit_ts."""
+"""Pairs of agent key and commit_ts."""
 
 
-def points_of(agents: Agents, agent: bytes, mark: Label | Fork, level: int) -> Points:
-    """Returns the points whose state a mark of an agent needs."""
+def points_of(agents: Agents, agent: bytes, system_record: Label | Fork, level: int) -> Points:
+    """Returns the points whose state a label or fork of `agent` needs."""
     namespace = namespace_of(agent)
-    if isinstance(mark, Fork):
-        named = namespace + terminated(mark.parent_id)
+    if isinstance(system_record, Fork):
+        source = namespace + terminated(system_record.parent_id)
     else:
-        merged = merged_agent(mark.name)
-        named = agent if merged is None else namespace + terminated(merged)
-    life = agents.generation_at(named, mark.commit_ts)
-    if life is None:
-        return [(named, mark.commit_ts)]
-    point = mark.commit_ts
+        merged = merged_agent(system_record.name)
+        source = agent if merged is None else namespace + terminated(merged)
+    generation = agents.generation_at(source, system_record.commit_ts)
+    if generation is None:
+        return [(source, system_record.commit_ts)]
+    point = system_record.commit_ts
     if level < GENERATION_LEVEL:
-        # Before its own beginning a fork was read from whoever had its ancestors' names then.
-        life = life._replace(point=min(life.point, point))
+        # Before it was created, a fork read from whichever agents had its ancestors' names then.
+        generation = generation._replace(point=min(generation.point, point))
     # An ancestor holds nothing of the state at a point before its generation.
-    ancestors = [ancestor for ancestor in agents.ancestors(named, life) if ancestor.since <= point]
-    return [(named, point), *[(one.agent, min(one.through, point)) for one in ancestors]]
+    ancestors = [
+        ancestor for ancestor in agents.ancestors(source, generation) if ancestor.since <= point
+    ]
+    return [
+        (source, point),
+        *[(ancestor.agent, min(ancestor.through, point)) for ancestor in ancestors],
+    ]
 
 
 def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[str, list[bytes]]]:
-    """Yields what a merge brings over: the name of an agent, and the keys of it and its ancestors.
+    """Yields each source of a merge: its name, and the keys of it and its ancestors.
 
-    A merge labels its target with each agent that it has merged.
+    A merge sets a label on its target for each agent that it merged.
     """
-    for one in transaction.operations:
-        if not one.key.startswith(LABEL):
+    for operation in transaction.operations:
+        if not operation.key.startswith(LABEL):
             continue
-        label = decode_system_record(one.agent_id, one.key, one.kind, one.value)
+        label = decode_system_record(
+            operation.agent_id, operation.key, operation.kind, operation.value
+        )
         if isinstance(label, Label) and label.commit_ts:
             merged = merged_agent(label.name)
             if merged is not None:
-                target = agent_key(one.namespace, one.agent_id)
+                target = agent_key(operation.namespace, operation.agent_id)
                 points = points_of(commits.agents, target, label, commits.level)
                 yield merged, [agent for agent, _ in points]
 
 
 def is_merge_label(key: str) -> bool:
-    """Whether a key is that of a label in which a merge records what it brought over."""
+    """Whether a key is a label in which a merge records its base."""
     return key.startswith(_MERGE_KEYS)
 
 
 def merged_agent(label: str) -> str | None:
-    """Returns the agent whose point a label names, if a merge has set it on another one."""
+    """Returns the source agent if this is a merge label, otherwise None."""
     if label.startswith(_MERGED):
         return label[len(_MERGED) :]
     if label.startswith(_MERGED_KEYS):
@@ -110,37 +112,37 @@ def merged_agent(label: str) -> str | None:
     return None
 
 
-def rows_of(points: Points, mark: bytes, commit_ts: int) -> list[Put]:
-    """Returns the rows of a mark, by its key, that this commit sets."""
-    return [(Table.PINS, agent + u64(point) + mark, u64(commit_ts)) for agent, point in points]
+def rows_of(points: Points, holder: bytes, commit_ts: int) -> list[Put]:
+    """Returns the pin rows of the system record with key `holder`, set by this commit."""
+    return [(Table.PINS, agent + u64(point) + holder, u64(commit_ts)) for agent, point in points]
 
 
 class Pins:
-    """The points that marks need as of the last commit of an apply."""
+    """The pins as of the last applied commit."""
 
     def __init__(self, rows: StoredRows, commits: Commits) -> None:
         self.stale: list[Delete] = []
-        """Rows whose marks have changed since."""
+        """Pin rows that are no longer valid."""
         self._rows = rows
         self._commits = commits
-        self._made: dict[bytes, bytes] = {}
-        """The new rows of this apply."""
-        self._looked_through = 0
+        self._new: dict[bytes, bytes] = {}
+        """The pin rows written in this batch."""
+        self._puts_scanned = 0
 
     def has_within(self, agent: bytes, first: int, end: int, since_us: int | None = None) -> bool:
-        """Whether a mark needs the agent at any point from `first` on, before `end`.
+        """Whether the agent is pinned at any commit_ts with first <= commit_ts < end.
 
-        since_us: forks count that were there at this time, or later.
+        With `since_us`, forks that were removed at or after that time still pin.
         """
         for key, row in self._within(agent, first, end):
-            if self._holds(key[len(agent) + 8 :], number_of(row), since_us):
+            if self._is_valid(key[len(agent) + 8 :], number_of(row), since_us):
                 return True
-            if key not in self._made and since_us is not None:
+            if key not in self._new and since_us is not None:
                 self.stale.append((Table.PINS, key))
         return False
 
-    def first_whole(self, points: Points) -> int:
-        """Returns 0 if the state is complete at all these points, else the first where it is."""
+    def first_complete(self, points: Points) -> int:
+        """Returns 0 if the state is complete at all these points, else the first complete one."""
         earliest = 0
         for agent, point in points:
             state = watermark_of(self._rows, agent).state
@@ -149,33 +151,33 @@ class Pins:
         return earliest
 
     def _within(self, agent: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the rows of an agent's points from `first` on, before `end`."""
+        """Yields the agent's pin rows with first <= commit_ts < end."""
         low, high = agent + u64(first), agent + u64(end)
-        made = self._new_rows()
-        yield from [(key, row) for key, row in made.items() if low <= key < high]
-        while (found := self._rows.first(Table.PINS, low)) is not None and found[0] < high:
-            if found[0] not in made:
-                yield found
-            low = found[0] + b"\x00"
+        new = self._new_rows()
+        yield from [(key, row) for key, row in new.items() if low <= key < high]
+        while (stored := self._rows.first(Table.PINS, low)) is not None and stored[0] < high:
+            if stored[0] not in new:
+                yield stored
+            low = stored[0] + b"\x00"
 
     def _new_rows(self) -> dict[bytes, bytes]:
         puts = self._commits.puts
-        for place in range(self._looked_through, len(puts)):
-            table, key, row = puts[place]
+        for index in range(self._puts_scanned, len(puts)):
+            table, key, row = puts[index]
             if table == Table.PINS:
-                self._made[key] = row
-        self._looked_through = len(puts)
-        return self._made
+                self._new[key] = row
+        self._puts_scanned = len(puts)
+        return self._new
 
-    def _holds(self, mark: bytes, commit_ts: int, since_us: int | None) -> bool:
-        agent = agent_of(mark)
-        latest = self._commits.latest_of(agent, mark)
+    def _is_valid(self, holder: bytes, commit_ts: int, since_us: int | None) -> bool:
+        agent = agent_of(holder)
+        latest = self._commits.latest_of(agent, holder)
         if latest is not None and latest[1] == commit_ts and latest[2] != _TOMBSTONE:
             return True
-        if not mark.endswith(_FORK):
-            if self._is_recent_merge(agent, mark, commit_ts, since_us):
+        if not holder.endswith(_FORK):
+            if self._is_recent_merge(agent, holder, commit_ts, since_us):
                 return True
-            return self._is_inherited(agent, mark, commit_ts, since_us)
+            return self._is_inherited(agent, holder, commit_ts, since_us)
         if since_us is None:
             # Trimming deletes the row of a removed fork together with the first version it needed.
             return self._commits.level >= REMOVED_FORK_LEVEL
@@ -185,9 +187,9 @@ class Pins:
     def _is_recent_merge(
         self, agent: bytes, label: bytes, commit_ts: int, since_us: int | None
     ) -> bool:
-        """Whether a label of a merge was still set at `since_us`.
+        """Whether a merge label was still set at `since_us`.
 
-        The agent can be merged or forked as it was at that time, and then needs this base.
+        The agent can be merged or forked as of that time, and then needs this merge base.
         """
         if since_us is None or self._commits.level < RETAINED_MERGE_LEVEL:
             return False
@@ -203,7 +205,7 @@ class Pins:
         return min(ends_us, default=since_us) >= since_us
 
     def _removed_at_us(self, agent: bytes, commit_ts: int) -> int | None:
-        """Returns when the agent was first removed after a commit; None: not before this apply."""
+        """Returns the time of the agent's first stored removal after a commit, or None."""
         removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
         if removal is None or not removal[0].startswith(agent):
             return None
@@ -212,12 +214,12 @@ class Pins:
     def _is_inherited(
         self, agent: bytes, label: bytes, commit_ts: int, since_us: int | None
     ) -> bool:
-        """Whether a fork began while this label was set, and has it still."""
+        """Whether a fork was created while this label was set, and still inherits it."""
         newer = self._rows.last(Table.RECORDS, record_key(label, commit_ts))
         end = self._commits.commit_ts + 1
         if newer is not None and newer[0].startswith(label):
-            end, _ = record_place(newer[0])
+            end, _ = decode_record_suffix(newer[0])
         return any(
-            key.endswith(_FORK) and self._holds(key[len(agent) + 8 :], number_of(row), since_us)
+            key.endswith(_FORK) and self._is_valid(key[len(agent) + 8 :], number_of(row), since_us)
             for key, row in self._within(agent, commit_ts, end)
         )

@@ -1,49 +1,44 @@
-"""Decides which versions are needed: by a rule, by a label or a fork, by a cursor, by a receipt."""
+"""Decides which versions rules, labels, forks, cursors and receipts require to be kept."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention import watermarks
-from statehouse_server.core.apply.retention.pins import is_merge_label
+from statehouse_server.core.apply.retention.pins import Pins, is_merge_label
 from statehouse_server.core.keys import (
     Table,
     agent_key,
+    decode_record_suffix,
     last_name,
     number_of,
     record_key,
-    record_place,
     terminated,
     u64,
 )
-from statehouse_server.core.model import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from statehouse_server.core.apply.commits import Commits
-    from statehouse_server.core.model import EventOperationRow
-    from statehouse_server.core.system_records import Rule
-    from statehouse_server.core.view import StoredRows
-
+from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.core.system_records import Rule
+from statehouse_server.core.view import StoredRows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
 class Replaced(NamedTuple):
-    """What ended a version that nothing needs."""
+    """The commit that superseded a version which can be trimmed."""
 
     commit_ts: int
     at_us: int
     by: bytes
-    """The key of the record that replaced it; empty: the agent was removed."""
+    """The key of the replacing record; empty if the agent was removed."""
     is_bare: bool = False
-    """Whether that one was trimmed together with its event."""
+    """Whether the replacing record was trimmed together with its event."""
 
 
-class Needs:
-    """The needs as of one log entry."""
+class RetentionPolicy:
+    """The retention policy as of one log entry."""
 
     def __init__(
         self,
@@ -52,19 +47,20 @@ class Needs:
         now_us: int,
         rules: Mapping[str, list[Rule]] | None = None,
     ) -> None:
-        """rules: of each namespace, to try them out; None: those that are set."""
+        """`rules` overrides the stored rules of each namespace, for a dry run."""
         self.pinned = 0
-        """The versions that only a label or a fork needs."""
+        """The number of versions kept only because a label or fork pins them."""
+        self.pins = Pins(rows, commits)
         self._rows = rows
         self._commits = commits
         self._now_us = now_us
-        self._given = rules
+        self._override = rules
         self._rules: dict[str, list[Rule]] = {}
         self._cursors: dict[str, dict[bytes, int]] = {}
-        """How far the readers of each agent have come; b"": of all."""
+        """By namespace, the lowest cursor position of each agent; b"" is for all agents."""
 
     def end_of(self, row: EventOperationRow, commit_ts: int) -> Replaced | None:
-        """Returns what ended the version that an operation made; None: it is still needed."""
+        """Returns what superseded an operation's version, or None if it must be kept."""
         since_us = self._kept_since(row)
         if since_us is None:
             return None
@@ -75,25 +71,25 @@ class Needs:
             end = removal
         if end is None or end.at_us >= since_us:
             return None
-        # Of a removed agent no version is the last.
+        # A removed agent has no latest versions to keep.
         if removal is not None and removal.at_us >= since_us:
             return None
         if removal is None:
             latest, rule = self._commits.latest_of(agent, key), self._rule(row)
             if rule and latest is not None and latest[0] - row.version < rule.versions:
                 return None
-        if self._commits.pins.has_within(agent, commit_ts, end.commit_ts, since_us):
+        if self.pins.has_within(agent, commit_ts, end.commit_ts, since_us):
             self.pinned += 1
             return None
         return end
 
     def is_skip_needed(self, row: EventOperationRow, committed_at_us: int) -> bool:
-        """Whether an event must stay that only says that this version was there already."""
+        """Whether an event with only a skipped create of this key must be kept."""
         since_us = self._kept_since(row)
         return since_us is None or committed_at_us >= since_us
 
     def _kept_since(self, row: EventOperationRow) -> int | None:
-        """Returns the time since when everything about a key is kept; None: always."""
+        """Returns the time from which a key's history is kept; None to keep all of it."""
         rule = self._rule(row)
         if rule is None or rule.keeps_all or row.key in system_records.NEVER_TRIMMED:
             return None
@@ -104,8 +100,8 @@ class Needs:
 
     def rules(self, namespace: str) -> list[Rule]:
         """The rules that are set in a namespace."""
-        some = self._marks(namespace, system_records.RULES)
-        return [system_records.rule_of(name, kind, value) for name, kind, value in some]
+        records = self._system_records(namespace, system_records.RULES)
+        return [system_records.rule_of(name, kind, value) for name, kind, value in records]
 
     def is_unread(self, row: EventOperationRow, commit_ts: int) -> bool:
         """Whether a cursor still has to read the event of an operation."""
@@ -121,12 +117,12 @@ class Needs:
         newer = self._rows.last(Table.RECORDS, record_key(key, commit_ts, version + 1))
         if newer is None or not newer[0].startswith(key):
             return None
-        newer_ts, _ = record_place(newer[0])
+        newer_ts, _ = decode_record_suffix(newer[0])
         _, at_us = codec.decode_record_header(newer[1])
         return Replaced(newer_ts, at_us, newer[0], watermarks.is_bare(newer[1]))
 
     def _removed(self, agent: bytes, commit_ts: int) -> Replaced | None:
-        """Returns the end of the agent's life that a commit belongs to."""
+        """Returns the removal that ended the generation that a commit belongs to."""
         if not self._commits.removals:
             return None
         removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
@@ -138,31 +134,35 @@ class Needs:
     def _rule(self, row: EventOperationRow) -> Rule | None:
         namespace = row.namespace
         if namespace not in self._rules:
-            rules = self.rules(namespace) if self._given is None else self._given.get(namespace, [])
+            rules = (
+                self.rules(namespace)
+                if self._override is None
+                else self._override.get(namespace, [])
+            )
             self._rules[namespace] = _longest_first(rules)
-        found = (rule for rule in self._rules[namespace] if rule.holds(row.agent_id, row.key))
-        return next(found, None)
+        matching = (rule for rule in self._rules[namespace] if rule.holds(row.agent_id, row.key))
+        return next(matching, None)
 
     def _find_cursors(self, namespace: str) -> dict[bytes, int]:
-        found: dict[bytes, int] = {}
-        for name, kind, value in self._marks(namespace, system_records.CURSORS):
+        positions: dict[bytes, int] = {}
+        for name, kind, value in self._system_records(namespace, system_records.CURSORS):
             cursor = system_records.decode_system_record(system_records.CURSORS, name, kind, value)
             if isinstance(cursor, system_records.Cursor):
                 agents = [b""]
                 if cursor.agent_id:
                     agent = agent_key(namespace, cursor.agent_id)
-                    # Who follows a fork reads its ancestors first.
+                    # A reader of a fork reads its ancestors first.
                     agents = [agent, *[a.agent for a in self._commits.agents.ancestry(agent)]]
                 for agent in agents:
-                    found[agent] = min(cursor.through, found.get(agent, cursor.through))
-        return found
+                    positions[agent] = min(cursor.through, positions.get(agent, cursor.through))
+        return positions
 
-    def _marks(self, namespace: str, agent_id: str) -> Iterator[tuple[str, int, bytes]]:
-        """Yields name, kind and value of the marks of a namespace, as they are stored."""
+    def _system_records(self, namespace: str, agent_id: str) -> Iterator[tuple[str, int, bytes]]:
+        """Yields the name, kind and value of each stored key of a system agent."""
         agent = agent_key(namespace, agent_id)
         start = agent + b"\x01"
-        while (found := self._rows.first(Table.LATEST, start)) is not None:
-            key, row = found
+        while (entry := self._rows.first(Table.LATEST, start)) is not None:
+            key, row = entry
             if not key.startswith(agent):
                 return
             version, commit_ts, kind, _ = codec.decode_latest(row)
@@ -173,5 +173,5 @@ class Needs:
 
 
 def _longest_first(rules: list[Rule]) -> list[Rule]:
-    """The rule for the longest beginning of an agent, then of a key, decides."""
+    """Sorts rules by precedence: longest agent prefix first, then longest key prefix."""
     return sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))

@@ -1,9 +1,9 @@
-"""Encodes what stays where history was trimmed: folded events, and how far all this has come."""
+"""Encodes what trimming leaves behind: compacted ranges, watermarks and sweep progress."""
 
 from __future__ import annotations
 
 from struct import Struct as Packed
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct, msgpack
 
@@ -17,17 +17,14 @@ from statehouse_server.core.codec import (
 )
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.model import Submission
+from statehouse_server.core.view import StoredRows
 
-if TYPE_CHECKING:
-    from statehouse_server.core.view import StoredRows
-
-
-_FOLDED: Final = b"\x00"
-"""No format of events."""
-_FOLD: Final = Packed(">32s1sQQ32s")
-_REACH: Final = Packed(">QQ")
+_COMPACTED: Final = b"\x00"
+"""A format byte that no event uses."""
+_COMPACTED_RANGE: Final = Packed(">32s1sQQ32s")
+_PAIR: Final = Packed(">QQ")
 TRIM: Final = codec.encode_submission(Submission(0, 0, b"", trims=True))
-"""The command by which a leader lets a log entry trim history."""
+"""The command that makes a log entry run a trim step."""
 
 SWEEP: Final = b"\xff"
 """The key of the `Sweep`; no namespace's key begins with it."""
@@ -36,52 +33,58 @@ EVERYTHING: Final = b"\xfe"
 
 
 class CompactedRange(NamedTuple):
-    """Events that are no longer kept, one after the other; stored in place of the last one."""
+    """Consecutive trimmed events, stored as one row under the last one's key."""
 
     hash: bytes
-    """Of the last event."""
+    """The hash of the last event."""
     first: int
     last: int
     committed_at_us: int
-    """Of the last event."""
+    """The timestamp of the last event."""
     previous_hash: bytes
-    """Of the event before the first."""
+    """The hash of the event before the first."""
 
 
-def encode_compacted_range(fold: CompactedRange) -> bytes:
-    return _FOLD.pack(fold.hash, _FOLDED, fold.first, fold.committed_at_us, fold.previous_hash)
+def encode_compacted_range(compacted: CompactedRange) -> bytes:
+    return _COMPACTED_RANGE.pack(
+        compacted.hash,
+        _COMPACTED,
+        compacted.first,
+        compacted.committed_at_us,
+        compacted.previous_hash,
+    )
 
 
 def is_compacted_range(row: bytes) -> bool:
-    """Whether a row of `Table.EVENTS` stands for folded events."""
-    return row[HASH_BYTES : HASH_BYTES + 1] == _FOLDED
+    """Whether a row of `Table.EVENTS` is a compacted range."""
+    return row[HASH_BYTES : HASH_BYTES + 1] == _COMPACTED
 
 
 def decode_compacted_range(row_key: bytes, row: bytes) -> CompactedRange:
-    if len(row) != _FOLD.size:
-        raise CodecError(f"malformed row of folded events: {len(row)} bytes")
-    its_hash, _, first, committed_at_us, previous_hash = _FOLD.unpack(row)
+    if len(row) != _COMPACTED_RANGE.size:
+        raise CodecError(f"malformed compacted range row: {len(row)} bytes")
+    row_hash, _, first, committed_at_us, previous_hash = _COMPACTED_RANGE.unpack(row)
     return CompactedRange(
-        its_hash, first, int.from_bytes(row_key, "big"), committed_at_us, previous_hash
+        row_hash, first, int.from_bytes(row_key, "big"), committed_at_us, previous_hash
     )
 
 
 def compacted_range_at(rows: StoredRows, commit_ts: int) -> CompactedRange | None:
-    """Returns the fold that an event lies in, or None."""
-    found = rows.first(Table.EVENTS, u64(commit_ts))
-    if found is None or not is_compacted_range(found[1]):
+    """Returns the compacted range that contains a commit, or None."""
+    row = rows.first(Table.EVENTS, u64(commit_ts))
+    if row is None or not is_compacted_range(row[1]):
         return None
-    fold = decode_compacted_range(*found)
-    return fold if fold.first <= commit_ts else None
+    compacted = decode_compacted_range(*row)
+    return compacted if compacted.first <= commit_ts else None
 
 
 # -- Records
 
 
 def trimmed_record(row: bytes, *, with_digest: bool) -> bytes:
-    """Returns what stays of a record row when its version is trimmed.
+    """Returns the row that replaces a trimmed record.
 
-    with_digest: its event stays, so the record must still agree with it.
+    Set `with_digest` if its event is kept, so that the record can still be verified against it.
     """
     header = bytes([row[0] | TRIMMED]) + row[1:RECORD_HEADER_BYTES]
     return header + codec.record_summary(row)[RECORD_HEADER_BYTES:] if with_digest else header
@@ -97,56 +100,56 @@ def is_bare(row: bytes) -> bool:
     return bool(row[0] & TRIMMED) and len(row) == RECORD_HEADER_BYTES
 
 
-# -- How far
+# -- Progress
 
 
 class TrimWatermark(NamedTuple):
     """How far the history of a namespace or an agent is trimmed."""
 
     events: int = 0
-    """The last event that is missing, or misses a value."""
+    """The last event that was trimmed or lost a value."""
     state: int = 0
-    """The first commit_ts from which on the state is complete at every point."""
+    """The commit_ts from which the state is complete at every point."""
 
 
-def encode_watermark(reach: TrimWatermark) -> bytes:
-    return _REACH.pack(*reach)
+def encode_watermark(watermark: TrimWatermark) -> bytes:
+    return _PAIR.pack(*watermark)
 
 
 def watermark_of(rows: StoredRows, scope: bytes) -> TrimWatermark:
-    """Returns how far an agent or a namespace, by its key, is trimmed."""
+    """Returns the watermark of an agent or namespace, given its key."""
     row = rows.get(Table.TRIMMED, scope)
-    return TrimWatermark() if row is None else TrimWatermark(*_REACH.unpack(row))
+    return TrimWatermark() if row is None else TrimWatermark(*_PAIR.unpack(row))
 
 
 class LastTrimmed(NamedTuple):
-    """The last version of a key that was trimmed; those before it are mostly trimmed, too."""
+    """The last trimmed version of a key; earlier versions are usually trimmed too."""
 
     version: int = -1
     commit_ts: int = 0
 
 
 def encode_last(last: LastTrimmed) -> bytes:
-    return _REACH.pack(*last)
+    return _PAIR.pack(*last)
 
 
 def last_trimmed(rows: StoredRows, key: bytes) -> LastTrimmed:
     row = rows.get(Table.TRIMMED, key)
-    return LastTrimmed() if row is None else LastTrimmed(*_REACH.unpack(row))
+    return LastTrimmed() if row is None else LastTrimmed(*_PAIR.unpack(row))
 
 
 class Sweep(Struct, frozen=True, array_like=True, gc=False):
-    """The search through all events for what no rule keeps, again and again."""
+    """Progress of the repeated scan over all events for history to trim."""
 
     through: int = 0
-    """The last event looked at; 0: the next search has not begun."""
+    """The last event examined; 0 if the next sweep has not started."""
     kept: int = 0
-    """The events that this search, or the last one, has left."""
+    """The number of events that the current or last sweep kept."""
     ended_through: int = 0
-    """How far the last search came."""
+    """The last event that the previous sweep examined."""
     ended_at_us: int = 0
     removed: int = 0
-    """Rows removed or cut so far, by all searches."""
+    """Rows deleted or shortened by all sweeps so far."""
 
 
 _encode_sweep = msgpack.Encoder().encode

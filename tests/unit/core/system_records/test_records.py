@@ -1,4 +1,4 @@
-"""Marks: the names and values under which they are recorded, and what is none."""
+"""System records: their encoding, and when each kind may be committed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ MARKS = [
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_a_mark_is_read_as_it_was_recorded(one):
+def test_system_record_round_trips(one):
     made = mark(one)
     assert (
         system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
@@ -45,7 +45,7 @@ def test_a_mark_is_read_as_it_was_recorded(one):
     assert system_records.fault_of(transaction(made, sequence=1)) is None
 
 
-def test_what_is_deleted_is_a_tombstone():
+def test_deleted_record_is_a_tombstone():
     for one in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
         assert (mark(one).kind, mark(one).value) == (Kind.TOMBSTONE, b"")
 
@@ -54,14 +54,14 @@ def test_a_cursor_belongs_to_the_namespace():
     assert mark(Cursor("c", 5), agent="whoever").agent_id == CURSORS
 
 
-def test_names_that_clients_may_give_are_no_marks():
+def test_client_names_are_not_system_records():
     for name in ("k", "a\x00b", "\x01", "label", "fork"):
         assert not system_records.is_system_record("a", name)
         assert not system_records.is_system_record(name, "k")
         assert not system_records.has_system_records(transaction(write(name), sequence=1))
 
 
-def test_marks_are_found_among_others():
+def test_system_records_are_detected_among_other_operations():
     assert system_records.has_system_records(
         transaction(write("k"), mark(Label("l", 1)), sequence=1)
     )
@@ -72,46 +72,46 @@ def test_marks_are_found_among_others():
 
 JSON = Kind.JSON.value
 ODD = [
-    (Operation("n", "a", "\x00", JSON, b"1"), "no mark is kept as key"),
-    (Operation("n", "a", "\x00labels\x00l", JSON, b"1"), "no mark is kept as key"),
-    (Operation("n", "\x00", "k", JSON, b"1"), "no mark is kept as key 'k' of agent"),
-    (Operation("n", CURSORS, FORK, JSON, b'["a",1]'), "no mark is kept"),
-    (Operation("n", "a", LABEL + "l", JSON, b"0"), "label 'l' names the point 0"),
-    (Operation("n", "a", LABEL + "l", JSON, b"-1"), "names the point -1"),
-    (Operation("n", "a", LABEL + "l", JSON, b"1.0"), "something else"),
-    (Operation("n", "a", LABEL + "l", JSON, b" 1"), "something else"),
-    (Operation("n", "a", LABEL + "l", JSON, b'"1"'), "something else"),
-    (Operation("n", "a", LABEL + "l", JSON, b"\xff"), "something else"),
-    (Operation("n", "a", LABEL + "l", Kind.BYTES.value, b"1"), "something else"),
-    (Operation("n", "a", FORK, JSON, b'["a"]'), "something else"),
-    (Operation("n", "a", FORK, JSON, b'["a",-1]'), "names the point -1"),
-    (Operation("n", "a", FORK, JSON, b'["\\u0000cursors",1]'), "nobody's agent"),
-    (Operation("n", CURSORS, "c", JSON, b"7"), "something else"),
-    (Operation("n", CURSORS, "c", JSON, b'[-7,"",""]'), "names the point -7"),
-    (delete(FORK), "something else"),
+    (Operation("n", "a", "\x00", JSON, b"1"), "is not a valid system record"),
+    (Operation("n", "a", "\x00labels\x00l", JSON, b"1"), "is not a valid system record"),
+    (Operation("n", "\x00", "k", JSON, b"1"), "key 'k' of agent"),
+    (Operation("n", CURSORS, FORK, JSON, b'["a",1]'), "is not a valid system record"),
+    (Operation("n", "a", LABEL + "l", JSON, b"0"), "label 'l' has commit_ts 0"),
+    (Operation("n", "a", LABEL + "l", JSON, b"-1"), "has commit_ts -1"),
+    (Operation("n", "a", LABEL + "l", JSON, b"1.0"), "malformed value"),
+    (Operation("n", "a", LABEL + "l", JSON, b" 1"), "malformed value"),
+    (Operation("n", "a", LABEL + "l", JSON, b'"1"'), "malformed value"),
+    (Operation("n", "a", LABEL + "l", JSON, b"\xff"), "malformed value"),
+    (Operation("n", "a", LABEL + "l", Kind.BYTES.value, b"1"), "malformed value"),
+    (Operation("n", "a", FORK, JSON, b'["a"]'), "malformed value"),
+    (Operation("n", "a", FORK, JSON, b'["a",-1]'), "has commit_ts -1"),
+    (Operation("n", "a", FORK, JSON, b'["\\u0000cursors",1]'), "reserved name"),
+    (Operation("n", CURSORS, "c", JSON, b"7"), "malformed value"),
+    (Operation("n", CURSORS, "c", JSON, b'[-7,"",""]'), "has commit_ts -7"),
+    (delete(FORK), "malformed value"),
 ]
 
 
 @pytest.mark.parametrize(("made", "says"), ODD, ids=repr)
-def test_what_has_another_form_is_a_fault(made, says):
+def test_malformed_system_record_is_reported(made, says):
     with pytest.raises(ValueError, match=says):
         system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value)
     assert says in system_records.fault_of(transaction(write("k"), made, sequence=1))
 
 
-def test_a_fork_comes_alone():
+def test_fork_must_be_the_only_operation():
     both = transaction(mark(Fork("a", 1), agent="f"), write("k", agent="f"), sequence=1)
     assert "commit it alone" in system_records.fault_of(both)
 
 
-def test_people_see_no_control_characters():
+def test_display_names_have_no_control_characters():
     for one, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
         assert system_records.display_name("a", mark(one).key) == words
     assert system_records.display_name(CURSORS, "c") == "cursor c"
     assert system_records.display_name("a", "k") == "k"
 
 
-# -- Which marks may be set when
+# -- Checks against the current state
 
 
 @pytest.fixture
@@ -140,24 +140,24 @@ class TestPoints:
     @pytest.mark.parametrize(
         "operation", [mark(Label("l", 2)), mark(Cursor("c", 2)), mark(Fork("a", 2), agent="f")]
     )
-    def test_a_point_lies_in_the_past(self, store, writer, operation):
+    def test_point_must_be_in_the_past(self, store, writer, operation):
         apply(store, writer.submit(write("k")))
         reason, says = refused(store, writer.submit(operation))
         assert reason is Reason.FUTURE_POINT
         assert "names commit_ts 2" in says or "to commit_ts 2" in says or "at commit_ts 2" in says
-        assert "the last one committed before it is 1" in says
+        assert "the last commit before it is 1" in says
         apply(store, writer.submit(write("k")))
         (answer,) = apply(store, writer.submit(operation))
         assert answer.commit_ts == 3
 
-    def test_what_the_same_group_committed_before_is_past(self, store, writer):
+    def test_earlier_commit_of_the_same_group_is_in_the_past(self, store, writer):
         answers = apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
         assert [type(answer) for answer in answers] == [Committed, Committed]
 
-    def test_a_transaction_cannot_name_itself(self, store, writer):
+    def test_transaction_cannot_reference_itself(self, store, writer):
         assert refused(store, writer.submit(mark(Label("l", 1))))[0] is Reason.FUTURE_POINT
 
-    def test_causes_lie_in_the_past_so_they_form_no_circle(self, store, writer):
+    def test_causes_must_be_in_the_past_so_they_form_no_cycle(self, store, writer):
         apply(store, writer.submit(write("k")))
         caused = Metadata(caused_by=(1, 2))
         reason, says = refused(store, writer.submit(write("k"), metadata=caused))
@@ -167,14 +167,14 @@ class TestPoints:
         assert isinstance(answer, Committed)
         assert store.count(Table.CAUSES) == 1
 
-    def test_no_cause_lies_before_the_first_commit(self, store, writer):
+    def test_cause_before_the_first_commit_is_rejected(self, store, writer):
         caused = Metadata(caused_by=(0,))
         reason, says = refused(store, writer.submit(metadata=caused))
-        assert (reason, "which is no commit" in says) == (Reason.INVALID_ARGUMENT, True)
+        assert (reason, "which is not a valid commit_ts" in says) == (Reason.INVALID_ARGUMENT, True)
 
 
 class TestLabels:
-    def test_only_one_that_is_there_can_be_deleted(self, store, writer):
+    def test_only_an_existing_label_can_be_deleted(self, store, writer):
         gone = mark(Label("l", 0))
         apply(store, writer.submit(write("k")))
         reason, says = refused(store, writer.submit(gone))
@@ -184,7 +184,7 @@ class TestLabels:
         assert apply(store, writer.submit(gone))[0].versions == (2,)
         assert refused(store, writer.submit(gone))[0] is Reason.LABEL_NOT_FOUND
 
-    def test_an_agent_that_was_never_written_to_has_no_point_to_name(self, store, writer):
+    def test_unwritten_agent_cannot_be_labelled(self, store, writer):
         apply(store, writer.submit(write("k")))
         label = mark(Label("l", 1), agent="mistyped")
         reason, says = refused(store, writer.submit(label))
@@ -194,7 +194,7 @@ class TestLabels:
         both = writer.submit(label, write("k", agent="mistyped"))
         assert isinstance(apply(store, both)[0], Committed)
 
-    def test_one_may_name_the_commit_that_sets_it(self, store, writer):
+    def test_label_may_point_to_its_own_commit(self, store, writer):
         apply(store, writer.submit(write("k", agent="other")))
         here = mark(Label("l", system_records.OWN_COMMIT))
         first = writer.submit(here, write("k"), append("k/"))
@@ -206,13 +206,11 @@ class TestLabels:
         assert store.view().label("default", "a", "l") == 3
         assert refused(store, writer.submit(mark(Label("l", 4))))[0] is Reason.FUTURE_POINT
 
-    def test_at_an_earlier_level_its_own_commit_is_a_future_one_as_earlier_releases_say(
-        self, store, writer
-    ):
+    def test_own_commit_label_is_a_future_point_at_an_earlier_level(self, store, writer):
         submission = writer.submit(mark(Label("l", system_records.OWN_COMMIT)), write("k"))
         ((answer,),) = store.apply(structs.replace(group(submission), level=2))
         assert Reason(answer.reason) is Reason.FUTURE_POINT
-        # They keep a receipt, and members must keep the same.
+        # Earlier releases store a receipt here, and all members must agree.
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 1
 
     def test_one_transaction_may_set_and_delete(self, store, writer):
@@ -231,7 +229,7 @@ class TestLabels:
         assert store.view().label("default", "f", "l") is None
         assert store.view().label("default", "a", "l") == 1
 
-    def test_a_mark_may_need_a_version(self, store, writer):
+    def test_system_record_may_have_a_version_precondition(self, store, writer):
         apply(store, writer.submit(write("k")))
         label = mark(Label("l", 1))
         first = [version_is(label.key, 0)]
@@ -241,38 +239,38 @@ class TestLabels:
 
 
 class TestForks:
-    def test_the_new_agent_was_never_written_to(self, store, writer):
+    def test_target_must_not_exist(self, store, writer):
         apply(store, writer.submit(write("k"), write("k", agent="b")))
         reason, says = refused(store, writer.submit(mark(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
-        assert "agent 'b' of namespace 'default' exists" in says
+        assert "agent 'b' of namespace 'default' already exists" in says
         assert refused(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_EXISTS
 
-    def test_a_delete_is_a_write_too(self, store, writer):
+    def test_delete_creates_the_agent_too(self, store, writer):
         apply(store, writer.submit(write("k")))
         apply(store, writer.submit(delete("k", agent="b")))
         (reason, _) = refused(store, writer.submit(mark(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
 
-    def test_of_two_in_one_group_the_second_is_refused(self, store, writer):
+    def test_second_of_two_forks_in_one_group_is_rejected(self, store, writer):
         apply(store, writer.submit(write("k")))
         fork = mark(Fork("a", 1), agent="f")
         answers = apply(store, writer.submit(fork), writer.submit(fork))
         assert isinstance(answers[0], Committed)
         assert answers[1].reason == Reason.AGENT_EXISTS
 
-    def test_the_parent_existed_by_then(self, store, writer):
+    def test_parent_must_exist_at_the_fork_point(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit())
         for point in (0, 1):
             reason, says = refused(store, writer.submit(mark(Fork("a", point), agent="f")))
             assert reason is Reason.AGENT_NOT_FOUND
-            assert "begins at commit_ts 2; fork it there or later" in says
+            assert "was created at commit_ts 2; fork it there or later" in says
         reason, says = refused(store, writer.submit(mark(Fork("nobody", 1), agent="f")))
         assert (reason, "did not exist then" in says) == (Reason.AGENT_NOT_FOUND, True)
         elsewhere = mark(Fork("a", 2), agent="f", namespace="other")
         assert refused(store, writer.submit(elsewhere))[0] is Reason.AGENT_NOT_FOUND
 
-    def test_a_fork_existed_since_its_parent_did(self, store, writer):
+    def test_fork_can_be_forked_from_its_parents_first_commit(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit(write("k")))
         apply(store, writer.submit(mark(Fork("a", 3), agent="f")))
         assert refused(store, writer.submit(mark(Fork("f", 1), agent="g")))[0] is (
@@ -286,7 +284,7 @@ class TestForks:
         apply(store, writer.submit(write("k", agent="b")))
         assert refused(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_NOT_FOUND
 
-    def test_forks_of_forks_go_so_deep_and_no_deeper(self, store, writer):
+    def test_fork_depth_is_limited(self, store, writer):
         apply(store, writer.submit(write("k", b"0", agent="0")))
         for depth in range(1, limits.FORK_DEPTH_MAX + 1):
             fork = mark(Fork(f"{depth - 1}", store.head.commit_ts), agent=f"{depth}")
@@ -301,13 +299,13 @@ class TestForks:
         (answer,) = apply(store, writer.submit(write("k", agent=deepest)))
         assert answer.versions == (2,)
 
-    def test_a_fork_with_other_operations_has_no_right_form(self, store, writer):
+    def test_fork_with_other_operations_is_invalid(self, store, writer):
         apply(store, writer.submit(write("k")))
         both = writer.submit(mark(Fork("a", 1), agent="f"), write("k", agent="f"))
         reason, says = refused(store, both)
         assert (reason, "commit it alone" in says) == (Reason.INVALID_ARGUMENT, True)
 
-    def test_versions_and_preconditions_go_on_from_the_parent(self, store, writer):
+    def test_versions_and_preconditions_continue_from_the_parent(self, store, writer):
         apply(store, writer.submit(write("k")), writer.submit(write("k"), write("gone")))
         apply(store, writer.submit(delete("gone")))
         apply(store, writer.submit(mark(Fork("a", 3), agent="f")), writer.submit(write("k")))
@@ -319,22 +317,22 @@ class TestForks:
         assert answer.versions == (3, 3)
 
 
-def test_a_refusal_is_remembered_as_a_conflict_is(store, writer):
+def test_rejection_is_deduplicated_like_a_conflict(store, writer):
     apply(store, writer.submit(write("k")))
     late = writer.submit(mark(Label("l", 2)))
     first = refused(store, late)
     apply(store, writer.submit(write("k")))
-    # The point is past now, but this op id has its answer.
+    # The point is in the past now, but this op id already has its result.
     assert refused(store, late) == first
 
 
-def test_conflicts_are_judged_first(store, writer):
+def test_conflicts_are_checked_first(store, writer):
     asked = [version_is("k", 5)]
     answer = refused(store, writer.submit(mark(Label("l", 9)), preconditions=asked))
     assert answer[0] is Reason.CONFLICT
 
 
-def test_a_refused_mark_leaves_the_rest_of_its_transaction_undone(store, writer):
+def test_rejected_system_record_aborts_its_whole_transaction(store, writer):
     apply(store, writer.submit(write("k")))
     refused(store, writer.submit(write("new"), mark(Label("l", 9)), write("more")))
     assert list(store.view().keys("default", "a")) == ["k"]
@@ -349,7 +347,7 @@ def test_a_refused_mark_leaves_the_rest_of_its_transaction_undone(store, writer)
         Operation("n", "f", FORK, 0, b""),
     ],
 )
-def test_a_malformed_mark_never_stops_the_node(store, writer, odd):
+def test_malformed_system_record_never_stops_the_node(store, writer, odd):
     assert refused(store, writer.submit(odd))[0] is Reason.INVALID_ARGUMENT
 
 

@@ -1,4 +1,4 @@
-"""What needs which feature level, and what must not change without one."""
+"""Which transactions need which feature level, and what must not change without a new one."""
 
 import ast
 from pathlib import Path
@@ -24,8 +24,7 @@ _SINCE_2 = {
     "TRIMMED_RECEIPT_GROUPS_MAX": 256,
 }
 LIMITS = {2: _SINCE_2, 3: _SINCE_2, 4: _SINCE_2, 5: _SINCE_2, 6: _SINCE_2}
-"""The limits that decide what an entry comes to, by level. A release adds a level, and keeps these:
-nodes of two releases must decide alike."""
+"""The limits that affect `apply`, by level. Never change an entry: releases must agree."""
 
 
 def transaction(*actions):
@@ -34,9 +33,9 @@ def transaction(*actions):
 
 
 @pytest.mark.parametrize(
-    ("actions", "level"), [((), 1), ((0, 0), 1), ((0, Action.ADD), 2), ((Action.CREATE,), 2)]
+    ("actions", "level"), [((), 2), ((0, 0), 2), ((0, Action.ADD), 2), ((Action.CREATE,), 2)]
 )
-def test_a_transaction_needs_the_level_of_its_latest_action(actions, level):
+def test_transaction_needs_the_level_of_its_newest_action(actions, level):
     assert feature_levels.needed_by(transaction(*actions)) == level
 
 
@@ -58,7 +57,7 @@ def test_consensus_and_the_engine_agree_on_the_first_level():
     assert feature_levels.LEVEL_MIN == interfaces.LEVEL_MIN <= feature_levels.FEATURE_LEVEL
 
 
-def test_limits_that_decide_change_with_a_level_only():
+def test_limits_that_affect_apply_change_only_with_a_level():
     used = {
         node.attr
         for file in APPLY.rglob("*.py")

@@ -1,4 +1,4 @@
-"""Users and roles: their form, and what would leave nobody to change them."""
+"""Users and roles: their encoding, and the checks that prevent an admin lockout."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MARKS = [
 
 
 class Cluster:
-    """A store that is told about users and roles, one after the other."""
+    """A store that commits users and roles one at a time."""
 
     def __init__(self, *begin):
         self.store, self.writer = MemoryStore(), Writer()
@@ -56,7 +56,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_users_and_roles_are_read_as_they_were_recorded(one):
+def test_users_and_roles_round_trip(one):
     made = mark(one)
     assert (
         system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
@@ -70,34 +70,39 @@ def test_users_and_roles_are_read_as_they_were_recorded(one):
         (User("a b"), "no valid name"),
         (User("node/n1"), "no valid name"),
         (User("x" * 64), "no valid name"),
-        (User("a", ("writer", "reader")), "in the order of their names"),
+        (User("a", ("writer", "reader")), "sorted by name"),
         (User("a", ("reader", "reader")), "each role once"),
-        (User("a", (), (Token("t", "secret"),)), "is none"),
-        (User("a", (), (LASTING, LASTING)), "one token twice"),
+        (User("a", (), (Token("t", "secret"),)), "is invalid"),
+        (User("a", (), (LASTING, LASTING)), "a duplicate token"),
         (Role("admin", (Grant(("read",)),)), "built in"),
         (Role("r"), "0 grants"),
-        (Role("r", (Grant(("own",), "n"),)), "grant verbs out of read"),
-        (Role("r", (Grant(("admin",)),)), "only the role admin"),
-        (Role("r", quota=Quota(reads_per_s=-1)), "must lie between"),
-        (Revocation(owner="zoe", began_before_s=9), "no number of a certificate"),
-        (Revocation(owner="user/ada"), "needs a second"),
-        (Revocation(owner="user/a/b", began_before_s=9), "no number of a certificate"),
+        (Role("r", (Grant(("own",), "n"),)), "one or more verbs from read"),
+        (Role("r", (Grant(("admin",)),)), "use the built-in role admin"),
+        (Role("r", quota=Quota(reads_per_s=-1)), "must be between"),
+        (Revocation(owner="zoe", began_before_s=9), "not a valid hexadecimal certificate serial"),
+        (Revocation(owner="user/ada"), "needs a Unix time"),
+        (
+            Revocation(owner="user/a/b", began_before_s=9),
+            "not a valid hexadecimal certificate serial",
+        ),
     ],
     ids=repr,
 )
-def test_what_makes_no_sense_is_refused(one, fault):
+def test_invalid_record_is_rejected(one, fault):
     assert fault in Cluster(ADMIN).refusal(one)
 
 
-def test_users_are_kept_in_their_own_place_only():
+def test_access_records_are_allowed_only_in_their_namespace():
     made = mark(ADMIN)
     elsewhere = Operation("default", made.agent_id, made.key, made.kind, made.value)
-    assert "is kept there" in system_records.fault_of(transaction(elsewhere, sequence=1))
+    assert "is in the wrong namespace" in system_records.fault_of(
+        transaction(elsewhere, sequence=1)
+    )
     inside = Operation(NAMESPACE, "a", system_records.LABEL + "l", Kind.JSON.value, b"1")
-    assert "is kept there" in system_records.fault_of(transaction(inside, sequence=1))
+    assert "is in the wrong namespace" in system_records.fault_of(transaction(inside, sequence=1))
 
 
-def test_the_first_rule_makes_an_admin():
+def test_first_record_must_create_an_admin():
     cluster = Cluster()
     assert "no admin yet" in cluster.refusal(User("ada", ("reader",)))
     assert "no admin yet" in cluster.refusal(Role("r", (Grant(("read",)),)))
@@ -106,39 +111,39 @@ def test_the_first_rule_makes_an_admin():
     assert cluster.store.head.access == (1, 1, 1)
 
 
-def test_the_last_admin_cannot_go():
+def test_last_admin_cannot_be_removed():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
     cluster.store.apply(group(cluster.writer.submit(write("k"))))
-    assert "would be left with a token" in cluster.refusal(User("root", deleted=True))
+    assert "would be left with a non-expiring token" in cluster.refusal(User("root", deleted=True))
     cluster.set(User("ada", ("admin",), (Token("t3", "c" * 64),)))
-    # Both at once: the second one comes too late.
+    # Both in one group: the second one is rejected.
     ends = [cluster.writer.submit(mark(User(name, deleted=True))) for name in ("root", "ada")]
     first, second = cluster.store.apply(group(*ends))[0]
     assert isinstance(first, Committed)
-    assert "last admin cannot go" in second.message
-    assert "last admin cannot go" in cluster.refusal(User("ada", ("reader",)))
+    assert "last admin cannot be removed" in second.message
+    assert "last admin cannot be removed" in cluster.refusal(User("ada", ("reader",)))
 
 
-def test_two_admins_cannot_go_in_one_transaction():
+def test_two_admins_cannot_be_removed_in_one_transaction():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
     both = User("root", deleted=True), User("ada", deleted=True)
-    assert "comes with other operations" in cluster.refusal(*both)
+    assert "cannot be combined with other operations" in cluster.refusal(*both)
 
 
-def test_the_last_token_of_all_admins_cannot_go_by_itself_or_by_hand():
+def test_last_permanent_admin_token_cannot_be_removed_or_made_to_expire():
     cluster = Cluster(ADMIN)
     for tokens in ((), (ENDING,)):
-        assert "a token that lasts" in cluster.refusal(User("root", ("admin",), tokens))
+        assert "a non-expiring token" in cluster.refusal(User("root", ("admin",), tokens))
     cluster.set(User("root", ("admin",), (ENDING, Token("t3", "c" * 64))))
     assert cluster.store.head.access[1:] == (1, 1)
 
 
-def test_admins_without_tokens_have_certificates():
+def test_admins_may_rely_on_certificates_instead_of_tokens():
     cluster = Cluster(User("root", ("admin",)), User("ada", ("admin",)))
     assert isinstance(cluster.set(User("root", deleted=True)), Committed)
 
 
-def test_a_role_is_made_before_it_is_given():
+def test_role_must_exist_before_it_is_assigned():
     cluster = Cluster(ADMIN)
     assert "no role 'billing'" in cluster.refusal(User("ada", ("billing",)))
     cluster.set(Role("billing", (Grant(("read",), "default"),)))
@@ -149,20 +154,20 @@ def test_a_role_is_made_before_it_is_given():
         assert not list(view.namespaces())
 
 
-def test_a_role_that_somebody_has_stays():
+def test_assigned_role_cannot_be_removed():
     billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster(ADMIN, billing, User("ada", ("billing",)))
-    assert "is that of ada; give" in cluster.refusal(gone)
+    assert "is assigned to ada; unassign" in cluster.refusal(gone)
     submit = cluster.writer.submit
-    # All in one group: what it has changed counts, not what is stored.
+    # All in one group: the check must see its changes, not only stored rows.
     changes = User("zoe", ("billing",)), User("ada", deleted=True), gone, User("zoe"), gone
     answers = cluster.store.apply(group(*[submit(mark(one)) for one in changes]))[0]
     assert [isinstance(one, Committed) for one in answers] == [True, True, False, True, True]
-    assert "is that of zoe; give" in answers[2].message
+    assert "is assigned to zoe; unassign" in answers[2].message
     assert "no role 'billing'" in cluster.refusal(User("ada", ("billing",)))
 
 
-def test_at_an_earlier_level_a_role_goes_as_earlier_releases_let_it():
+def test_assigned_role_can_be_removed_at_an_earlier_level():
     billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
     changes = ADMIN, billing, User("ada", ("billing",)), gone
@@ -171,7 +176,7 @@ def test_at_an_earlier_level_a_role_goes_as_earlier_releases_let_it():
     assert all(isinstance(one, Committed) for one in answers)
 
 
-def test_an_entry_of_an_earlier_level_has_no_users():
+def test_users_are_rejected_at_an_earlier_level():
     store, writer = MemoryStore(), Writer()
     early = group(writer.submit(mark(ADMIN)))
     early = type(early)(early.committed_at_us, early.submissions, 2, early.seed)
@@ -179,7 +184,7 @@ def test_an_entry_of_an_earlier_level_has_no_users():
     assert store.head.commit_ts == 0
 
 
-def test_a_grant_counts_by_the_letter():
+def test_grant_matches_names_literally():
     grant = Grant(("read",), "default", "billing")
     for agent, covered in (("billing", 1), ("billing-7", 1), ("bill", 0), ("Billing", 0), ("", 0)):
         assert grant.covers("read", "default", agent) == covered
