@@ -92,7 +92,7 @@ def test_lease_is_renewed_in_the_background(client):
 def test_holder_of_an_expired_lease_is_fenced(client):
     lease = client.lease("a", "lock", ttl=3)
     lease.acquire()
-    lease._stop()  # simulates a paused process
+    lease._stop_renewing()  # simulates a paused process
     tx = client.begin_transaction()
     tx.require(lease)
     tx.write("a", "k", 1)
