@@ -19,12 +19,13 @@ LIMITS = ROOT / "statehouse" / "statehouse_server" / "core" / "limits.py"
 HEADER = """\
 # Limits
 
-Every limit of Statehouse, made from `core/limits.py` by `scripts/tools/generate_docs.py`; edit
-that file, not this page. A request that exceeds one is refused whole, with an error that names the
-limit, its value and what was sent; nothing of it is stored. The limits of streamed answers and of
-log entries refuse nothing: they say where the next message or entry starts.
+A request that exceeds a limit is rejected and nothing is stored. The error names the limit, its
+value and the size that was sent. Limits on streamed responses and log entries never reject a
+request: they determine where the next message or entry starts.
 
-| limit | value | what is counted |
+This page is generated from `core/limits.py` by `scripts/tools/generate_docs.py`.
+
+| Limit | Value | Description |
 |---|---|---|
 """
 
@@ -83,16 +84,14 @@ def in_words(name: str, value: int) -> str:
 METRICS_HEADER = """\
 # Metrics
 
-What a node shows at `/metrics` if it has an [`http_listen`](configuration.md). Without one it shows
-nothing. On 127.0.0.1 every user of the machine may read it; from other machines it takes [https and
-a token or a certificate](operations.md#what-to-watch). No label holds a namespace, an agent, a key
-or a run. Counters and histograms begin anew when a node starts. [What to
-watch](operations.md#what-to-watch) has the alert rules and the dashboard.
+A node serves these metrics at `/metrics` if [`http_listen`](configuration.md) is set. On 127.0.0.1
+any local user can read them; remote access requires HTTPS and a token or client certificate. Labels
+never contain namespaces, agent IDs, keys or run IDs. Counters and histograms reset when a node
+restarts. See [monitoring](operations.md#monitoring-and-alerts) for alert rules and a dashboard.
 
-This page is made from `node/monitoring/metrics.py` by `scripts/tools/generate_docs.py`: edit
-that file.
+This page is generated from `node/monitoring/metrics.py` by `scripts/tools/generate_docs.py`.
 
-| metric | kind | labels | meaning |
+| Metric | Type | Labels | Description |
 |---|---|---|---|
 """
 

@@ -25,7 +25,7 @@ def machines(tmp_path_factory):
 
 
 def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
-    machines.run_section("From one node to three")
+    machines.run_section("Growing from one node to three")
     with machines.client() as client:
         assert client.get_state("scout", "goal").value == "water"
         status = client.cluster.status()
@@ -39,7 +39,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
 
     machines.kill(machines.pids()[2])
     machines.write_config(3, "n3-again", joins=True)
-    machines.run_section("A node is lost")
+    machines.run_section("Replacing a failed node")
 
     with machines.client() as client:
         for number in range(20):
@@ -51,7 +51,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         before = eventually(old.cluster.status)
         machines.kill(*machines.pids())
         machines.write_config(1, "restored")
-        machines.run_section("All nodes are lost")
+        machines.run_section("Disaster recovery")
 
         def read_error():
             with pytest.raises(HistoryReplacedError) as raised:
@@ -97,7 +97,7 @@ def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
     machines.kill(*machines.pids()[-2:])
     machines.write_config(2, "n2")
     machines.replacements["/var/lib/statehouse/new"] = "n2-new"
-    machines.run_section("A majority is lost")
+    machines.run_section("Recovering from quorum loss")
     machines.write_config(2, "n2-new")
     machines.run("statehoused --config statehouse.toml")
     with Statehouse(machines.nodes[1].client_address, timeout=60) as client:

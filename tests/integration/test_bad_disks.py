@@ -115,7 +115,7 @@ def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
 
 
 def test_full_disk_guide(tmp_path):
-    first, *others = section("A full disk")
+    first, *others = section("Recovering from a full disk")
     with (
         small_disk_node(tmp_path, mib=128) as (address, disk),
         Statehouse(address, timeout=WAIT_S) as client,

@@ -20,7 +20,7 @@ def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    snippets = section("Somebody asks to be forgotten")
+    snippets = section("Erasing personal data (GDPR)")
     assert markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})
 
 

@@ -14,5 +14,5 @@ def test_retention_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    snippets = section("When history takes too much room")
+    snippets = section("Retention")
     assert markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})

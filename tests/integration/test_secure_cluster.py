@@ -28,7 +28,7 @@ from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-PAGE = "Who may connect"
+PAGE = "TLS and authentication"
 RECONNECTING_CLIENTS = 400
 
 

@@ -1,0 +1,118 @@
+# Preview with `mkdocs serve`. CI runs `mkdocs build --strict`.
+site_name: Statehouse
+site_description: A strongly consistent, versioned, replayable state engine for AI agents
+site_dir: build/site
+
+theme:
+  name: material
+  font: false
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+  features: [content.code.copy, navigation.footer, navigation.tabs, navigation.top]
+
+hooks: [scripts/tools/mkdocs_hooks.py]
+watch: [README.md, sdk/statehouse]
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [sdk]
+          options:
+            # Static analysis only, so that the agent frameworks need not be installed.
+            allow_inspection: false
+            docstring_style: google
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+validation:
+  anchors: warn
+  unrecognized_links: warn
+
+not_in_nav: |
+  /decisions/0*.md
+
+nav:
+  - Getting started:
+      - Overview: index.md
+      - Python SDK: sdk/README.md
+      - Tutorials:
+          - tutorials/README.md
+          - tutorials/1-resumable-agent.md
+          - tutorials/2-human-approval.md
+          - tutorials/3-wrong-decision.md
+          - tutorials/4-task-queue.md
+          - tutorials/flight-recorder.md
+      - Examples:
+          - examples/research-agent.md
+          - examples/langgraph-refunds.md
+  - How-to guides:
+      - Python SDK:
+          - sdk/reading.md
+          - sdk/transactions.md
+          - sdk/history.md
+          - sdk/following.md
+          - sdk/forks.md
+          - sdk/leases.md
+          - sdk/effects.md
+          - sdk/forgetting.md
+          - sdk/cluster.md
+          - sdk/asyncio.md
+          - sdk/tracing.md
+          - sdk/testing.md
+      - integrations.md
+      - recorder.md
+      - console.md
+  - Concepts:
+      - guarantees.md
+      - architecture.md
+      - comparison.md
+      - performance.md
+      - performance/notes.md
+      - Design decisions: decisions/README.md
+  - Reference:
+      - Python API:
+          - api/client.md
+          - api/async-client.md
+          - api/models.md
+          - api/errors.md
+          - api/testing.md
+          - api/integrations.md
+          - api/recorder.md
+      - Command line: cli.md
+      - configuration.md
+      - metrics.md
+      - limits.md
+      - conformance.md
+  - Operations:
+      - operations.md
+      - access.md
+  - Troubleshooting:
+      - troubleshooting.md
+      - Client errors: sdk/errors.md
+  - Development:
+      - contributing.md
+      - testing.md
+      - security.md
+      - changelog.md
