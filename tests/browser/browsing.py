@@ -1,4 +1,4 @@
-"""Gives tests a real browser. A page that complains, or asks elsewhere, is a failure."""
+"""Browser fixtures. A test fails if a page logs an error or makes a cross-origin request."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.helpers.console import running_console
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or "chromium"
 WINDOW = {"width": 1280, "height": 800}
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 
-expect.set_options(timeout=PATIENCE_MS)
+expect.set_options(timeout=TIMEOUT_MS)
 
 
 @pytest.fixture(scope="session")
 def chromium():
-    """The browser; root may run it only without its sandbox."""
+    """The browser. As root, Chromium runs only without its sandbox."""
     arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
@@ -31,7 +31,7 @@ def chromium():
 
 @pytest.fixture(scope="session")
 def console(cluster):
-    """The address of a console of the shared cluster, with its token."""
+    """The URL, including the token, of a console for the shared cluster."""
     with running_console(cluster.endpoints) as address:
         yield address
 
@@ -45,30 +45,32 @@ def client(cluster):
 @pytest.fixture
 def visit(chromium, console):
     """A function that opens a page of the console in a new context, or in a given one."""
-    complaints, contexts = [], []
+    errors, contexts = [], []
 
-    def complain(told):
-        # A form that is refused is shown again, with this status.
-        if told.type == "error" and "status of 409" not in told.text:
-            complaints.append(told.text)
+    def record_error(message):
+        # A rejected form is shown again with this status.
+        if message.type == "error" and "status of 409" not in message.text:
+            errors.append(message.text)
 
     def open_page(path="/", *, address=console, context=None, **options):
         base = "http://" + urlsplit(address).netloc
         if context is None:
             context = chromium.new_context(base_url=base, viewport=WINDOW, **options)
-            context.set_default_timeout(PATIENCE_MS)
+            context.set_default_timeout(TIMEOUT_MS)
             contexts.append(context)
-            entrance = context.new_page()
-            entrance.goto(address)
-            entrance.close()
+            login_page = context.new_page()
+            login_page.goto(address)
+            login_page.close()
         page = context.new_page()
-        page.on("console", complain)
-        page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.on("request", lambda asked: asked.url.startswith(base) or complaints.append(asked.url))
+        page.on("console", record_error)
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on(
+            "request", lambda request: request.url.startswith(base) or errors.append(request.url)
+        )
         page.goto(path)
         return page
 
     yield open_page
     for context in contexts:
         context.close()
-    assert complaints == []
+    assert errors == []

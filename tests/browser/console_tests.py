@@ -15,13 +15,13 @@ from tests.helpers.console import running_console
 from tests.helpers.waiting import eventually
 
 pytest_plugins = "tests.browser.browsing"
-DESK, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
+DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
 HOSTILE = "</pre><script>alert(1)</script><img src=x onerror=alert(2)>"
 
 
 @pytest.fixture
 def walker(client, agent_id):
-    """An agent of 30 commits: a step each, and a tally that it had read."""
+    """An agent with 30 commits, each of which writes a step and increments a tally."""
 
     def step(tx, number):
         tally = tx.get(agent_id, "tally") or {"steps": 0}
@@ -29,20 +29,20 @@ def walker(client, agent_id):
         tx.write(agent_id, f"step/{number % 7}", {"number": number})
 
     for number in range(30):
-        about = {"actor": "walker", "reason": f"step {number}", "run_id": f"day-{number // 10}"}
-        client.transact(lambda tx, number=number: step(tx, number), **about)
+        metadata = {"actor": "walker", "reason": f"step {number}", "run_id": f"day-{number // 10}"}
+        client.transact(lambda tx, number=number: step(tx, number), **metadata)
     return agent_id
 
 
-def of(page, name):
-    """An argument of the page's address."""
+def query_parameter(page, name):
+    """Return a query parameter of the page's URL."""
     return parse_qs(urlsplit(page.url).query).get(name, [""])[0]
 
 
 def fill(page, button, **fields):
-    """Fills the form of a dialog or page, says why, and sends it."""
+    """Fill in a form, including its reason, and submit it."""
     form = page.locator("form.change")
-    for label, text in {"Why": "to see", **fields}.items():
+    for label, text in {"Reason": "to see", **fields}.items():
         form.get_by_label(label).fill(text)
     form.get_by_role("button", name=button).click()
 
@@ -51,26 +51,26 @@ def links(html):
     return {unescape(link) for link in re.findall(r'href="(/[^"]*)"', html)}
 
 
-def test_every_link_works_without_a_script(visit, walker):
+def test_every_link_works_without_javascript(visit, walker):
     page = visit(f"/agent?id={walker}", java_script_enabled=False)
     page.get_by_label("Earlier", exact=True).click()
     expect(page.locator(".steps")).to_contain_text("29 of 30")
     seen, pending = set(), ["/", f"/agent?id={walker}"]
     while pending:
         path = pending.pop()
-        asked = urlsplit(path)
-        kind = asked.path, tuple(sorted(parse_qs(asked.query)))
-        if kind in seen or asked.path == "/static/icon.svg":
+        url = urlsplit(path)
+        kind = url.path, tuple(sorted(parse_qs(url.query)))
+        if kind in seen or url.path == "/static/icon.svg":
             continue
         seen.add(kind)
-        answer = page.context.request.get(path)
-        assert answer.ok, path
-        if "text/html" in answer.headers["content-type"]:
-            pending += links(answer.text())
-    assert {path for path, _ in seen} >= {"/", "/agent", "/key", "/alike", "/run", "/change"}
+        response = page.context.request.get(path)
+        assert response.ok, path
+        if "text/html" in response.headers["content-type"]:
+            pending += links(response.text())
+    assert {path for path, _ in seen} >= {"/", "/agent", "/key", "/similar", "/run", "/change"}
 
 
-def test_steps_and_drags_end_at_the_state_of_that_moment(visit, client, walker):
+def test_stepping_and_dragging_show_the_state_at_the_selected_commit(visit, client, walker):
     commits = [event.commit_ts for event in client.replay(walker)]
     page = visit(f"/agent?id={walker}")
     expect(page.locator(".steps")).to_contain_text("30 of 30")
@@ -92,19 +92,19 @@ def test_steps_and_drags_end_at_the_state_of_that_moment(visit, client, walker):
     page.mouse.up()
     expect(page.locator(".event")).to_have_attribute("data-at", str(at))
     assert at in commits[1:-1]
-    assert of(page, "at")
+    assert query_parameter(page, "at")
     then = client.snapshot(walker, at=at).records
     expect(page.locator(".state tbody").first).to_contain_text(f"v{then['tally'].version}")
     page.locator("[data-open='step/']").click()
     expect(page.locator(".folder tr")).to_have_count(1 + len(then) - 1)
 
 
-def test_keys_alone_reach_all_and_keep_their_place(visit, client, walker):
+def test_keyboard_navigation_reaches_everything_and_keeps_focus(visit, client, walker):
     def tab_to(name):
         wanted = page.get_by_role("link", name=name).first
         for _ in range(20):
             page.keyboard.press("Tab")
-            if wanted.evaluate("one => one === document.activeElement"):
+            if wanted.evaluate("link => link === document.activeElement"):
                 return
         raise AssertionError(f"{name} is too far away")
 
@@ -119,7 +119,7 @@ def test_keys_alone_reach_all_and_keep_their_place(visit, client, walker):
         expect(page.locator(".steps")).to_contain_text(f"{number} of 30")
     tab_to("Label…")
     page.keyboard.press("Enter")
-    expect(page.get_by_role("dialog", name="Label this moment")).to_be_visible()
+    expect(page.get_by_role("dialog", name="Label this commit")).to_be_visible()
     page.keyboard.type("found")
     page.keyboard.press("Tab")
     page.keyboard.type("by keys")
@@ -128,7 +128,7 @@ def test_keys_alone_reach_all_and_keep_their_place(visit, client, walker):
     assert [label.name for label in client.list_labels(walker)] == ["found"]
 
 
-def test_the_wheel_zooms_in_and_a_link_leads_out(visit, walker):
+def test_timeline_zooms_in_and_out(visit, walker):
     page = visit(f"/agent?id={walker}")
     box = page.locator(".timeline").bounding_box()
     page.mouse.move(box["x"] + box["width"] / 2, box["y"] + 50)
@@ -138,7 +138,7 @@ def test_the_wheel_zooms_in_and_a_link_leads_out(visit, walker):
     assert 1 < len(bars) < 30
     page.keyboard.press("ArrowLeft")
     expect(page.locator(".steps")).to_contain_text("29 of 30")
-    assert of(page, "from")
+    assert query_parameter(page, "from")
     page.keyboard.press("-")
     expect(page.locator(".whole")).to_have_count(0)
     page.keyboard.press("+")
@@ -146,7 +146,7 @@ def test_the_wheel_zooms_in_and_a_link_leads_out(visit, walker):
     expect(page.locator(".whole")).to_have_count(0)
 
 
-def test_pinned_keys_are_a_board_that_lives(visit, client, walker):
+def test_board_shows_pinned_keys_live(visit, client, walker):
     page = visit(f"/key?id={walker}&key=step/1")
     page.get_by_role("link", name="Pin to the board").click()
     expect(page.locator(".card")).to_have_count(1)
@@ -158,7 +158,7 @@ def test_pinned_keys_are_a_board_that_lives(visit, client, walker):
     page.goto("/")
     page.get_by_role("link", name="Board").click()
     expect(page.locator(".card")).to_have_count(2)
-    page.get_by_role("link", name="Take off").first.click()
+    page.get_by_role("link", name="Unpin").first.click()
     expect(page.locator(".card")).to_have_count(1)
 
 
@@ -174,7 +174,7 @@ def test_many_tabs_are_live_at_once(visit, client, agent_id):
         expect(tab.locator(".headline")).to_contain_text("the second")
 
 
-def test_a_reader_of_the_past_is_told_of_the_present(visit, client, walker):
+def test_new_commits_are_counted_while_viewing_history(visit, client, walker):
     page = visit(f"/agent?id={walker}")
     page.keyboard.press("ArrowLeft")
     expect(page.locator(".steps")).to_contain_text("29 of 30")
@@ -185,7 +185,7 @@ def test_a_reader_of_the_past_is_told_of_the_present(visit, client, walker):
     expect(page.locator(".headline")).to_contain_text("meanwhile")
 
 
-def test_changes_are_made_by_somebody_for_a_reason(visit, client, walker):
+def test_writes_record_actor_and_reason(visit, client, walker):
     page = visit(f"/agent?id={walker}")
     page.get_by_role("link", name="Label…").click()
     fill(page, "Set label", Label="good")
@@ -198,18 +198,18 @@ def test_changes_are_made_by_somebody_for_a_reason(visit, client, walker):
 
     page.goto(f"/key?id={walker}&key=tally")
     page.get_by_role("link", name="Write…").click()
-    client.put(walker, "tally", "somebody was faster")
+    client.put(walker, "tally", "concurrent write")
     fill(page, "Write", **{"Value, as JSON": '{"steps": 7}'})
     expect(page.get_by_role("alert")).to_contain_text("expected version 30")
     expect(page.get_by_label("Value, as JSON")).to_have_value('{"steps": 7}')
-    assert client.get(walker, "tally") == "somebody was faster"
+    assert client.get(walker, "tally") == "concurrent write"
     fill(page, "Write")
     expect(page.locator(".blame")).to_contain_text("7")
     assert client.get(walker, "tally") == {"steps": 7}
 
 
 @pytest.mark.parametrize("name", ["..", "a/../b", "a?b#c%2F", "x" * 1024, "記憶", HOSTILE])
-def test_nothing_that_is_stored_leaves_its_place(visit, client, name):
+def test_stored_data_is_escaped(visit, client, name):
     client.put(name, HOSTILE, {HOSTILE: HOSTILE}, actor=HOSTILE, reason=HOSTILE, run_id=HOSTILE)
     quoted, key = quote(name, safe=""), quote(HOSTILE, safe="")
     page = visit(f"/agent?id={quoted}")
@@ -217,24 +217,29 @@ def test_nothing_that_is_stored_leaves_its_place(visit, client, name):
     assert page.locator("h1").inner_text() == name
     page.locator(".state a").first.click()
     expect(page.locator(".blame")).to_contain_text("onerror")
-    for path in (f"/alike?id={quoted}", f"/run?run={key}", f"/board?agent={quoted}&key={key}", "/"):
+    for path in (
+        f"/similar?id={quoted}",
+        f"/run?run={key}",
+        f"/board?agent={quoted}&key={key}",
+        "/",
+    ):
         page.goto(path)
         assert "onerror" in page.locator("main").inner_text()
         assert page.locator("main script, main img").count() == 0
 
 
-def test_strangers_change_nothing(visit, client, walker):
+def test_cross_site_requests_are_rejected(visit, client, walker):
     page = visit("/")
     path = f"/change?do=delete&id={walker}&key=tally"
     fields = {"version": "30", "reason": "because"}
     for headers in ({"origin": "http://evil.example"}, {"origin": "null"}):
-        answer = page.context.request.post(path, form=fields, headers=headers)
-        assert answer.status == 403
+        response = page.context.request.post(path, form=fields, headers=headers)
+        assert response.status == 403
     assert page.context.request.get("/", headers={"host": "evil.example"}).status == 421
     assert client.get(walker, "tally") == {"steps": 30}
 
 
-def test_a_wrong_decision_is_found_and_mended_by_clicks(visit, client, agent_id):
+def test_wrong_decision_can_be_found_and_fixed(visit, client, agent_id):
     """The tutorial `docs/tutorials/3-wrong-decision.md`."""
 
     def decide(tx, agent):
@@ -251,12 +256,12 @@ def test_a_wrong_decision_is_found_and_mended_by_clicks(visit, client, agent_id)
 
     page = visit("/")
     page.get_by_role("link", name=shop, exact=True).click()
-    expect(page.locator(".moment")).to_contain_text("limit 100 → 1000")
-    expect(page.locator(".moment")).to_contain_text("import of policy.csv")
-    page.locator(".moment").get_by_role("link", name="import of policy.csv").click()
+    expect(page.locator(".selection")).to_contain_text("limit 100 → 1000")
+    expect(page.locator(".selection")).to_contain_text("import of policy.csv")
+    page.locator(".selection").get_by_role("link", name="import of policy.csv").click()
     expect(page.locator(".headline")).to_contain_text("import of policy.csv")
     page.get_by_role("link", name="Fork from here").click()
-    page.get_by_label("begin just before it").check()
+    page.get_by_label("fork just before it").check()
     fill(page, "Fork", **{"Name of the new agent": retry})
     expect(page.locator("h1")).to_have_text(retry)
     client.transact(lambda tx: decide(tx, retry), actor="clerk", reason="request 7 again")
@@ -276,7 +281,7 @@ def test_a_wrong_decision_is_found_and_mended_by_clicks(visit, client, agent_id)
     assert client.get(shop, "decision/7") == {"refund": False, "limit": 100}
 
 
-def test_large_values_and_many_keys_make_light_pages(visit, client, agent_id):
+def test_pages_stay_small_with_large_values_and_many_keys(visit, client, agent_id):
     client.put(agent_id, "page", "The quick brown fox. " * 45_000)
     client.put(agent_id, "photo", bytes(1_000_000))
     for start in range(0, 3000, 1000):
@@ -287,32 +292,34 @@ def test_large_values_and_many_keys_make_light_pages(visit, client, agent_id):
     for number in range(150):
         client.put(agent_id, "count", number, reason=f"counted to {number}")
     page = visit("/")
-    asked = []
-    page.on("request", lambda request: asked.append(request))
+    requests = []
+    page.on("request", lambda request: requests.append(request))
     addresses = (
         "/agent?",
         "/agent?open=item/&",
         "/key?key=page&",
         "/key?key=photo&",
-        "/alike?",
+        "/similar?",
         filled,
     )
     for path in addresses:
-        asked.clear()
-        answer = page.goto(f"{path}id={agent_id}")
-        assert answer.ok
-        assert len(answer.body()) < 100_000
-        shown = {one.url for one in asked if one.resource_type not in ("fetch", "eventsource")}
+        requests.clear()
+        response = page.goto(f"{path}id={agent_id}")
+        assert response.ok
+        assert len(response.body()) < 100_000
+        shown = {
+            sent.url for sent in requests if sent.resource_type not in ("fetch", "eventsource")
+        }
         assert len(shown) <= 5, shown
 
 
 def paths(agent):
-    """An address of each page."""
+    """Return one URL for each page."""
     return {
         "agents": "/",
         "agent": f"/agent?id={agent}",
         "key": f"/key?id={agent}&key=tally",
-        "alike": f"/alike?id={agent}",
+        "similar": f"/similar?id={agent}",
         "compare": f"/compare?id={agent}&a=1",
         "runs": "/runs",
         "run": "/run?run=day-1",
@@ -328,40 +335,41 @@ CONTRAST = """() => {
     canvas.clearRect(0, 0, 1, 1); canvas.fillStyle = colour; canvas.fillRect(0, 0, 1, 1);
     return canvas.getImageData(0, 0, 1, 1).data;
   };
-  const light = (colour) => [...rgba(colour)].slice(0, 3).map((one) => one / 255)
-    .map((one) => one <= .04045 ? one / 12.92 : ((one + .055) / 1.055) ** 2.4)
-    .reduce((sum, one, place) => sum + one * [.2126, .7152, .0722][place], 0);
-  const ground = (element) => {
+  const light = (colour) => [...rgba(colour)].slice(0, 3).map((c) => c / 255)
+    .map((c) => c <= .04045 ? c / 12.92 : ((c + .055) / 1.055) ** 2.4)
+    .reduce((sum, c, index) => sum + c * [.2126, .7152, .0722][index], 0);
+  const background = (element) => {
     const colour = element ? getComputedStyle(element).backgroundColor : "white";
-    return rgba(colour)[3] === 255 ? colour : ground(element.parentElement);
+    return rgba(colour)[3] === 255 ? colour : background(element.parentElement);
   };
-  const pale = new Set(), walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  const lowContrast = new Set();
+  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
   while (walker.nextNode()) {
     const element = walker.currentNode.parentElement, style = getComputedStyle(element);
     if (!walker.currentNode.data.trim() || !element.getClientRects().length) continue;
     const colour = element.closest("svg") ? style.fill : style.color;
-    const [one, other] = [light(colour), light(ground(element))].sort((a, b) => b - a);
-    if ((one + .05) / (other + .05) < 4.5) pale.add(element.outerHTML.slice(0, 80));
+    const [high, low] = [light(colour), light(background(element))].sort((a, b) => b - a);
+    if ((high + .05) / (low + .05) < 4.5) lowContrast.add(element.outerHTML.slice(0, 80));
   }
-  return [...pale];
+  return [...lowContrast];
 }"""
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_pages_fit_their_window_and_can_be_read(visit, client, walker, scheme, tmp_path):
-    """The pictures stay in pytest's folder for whoever changed a page to look at."""
+def test_pages_fit_the_window_and_have_enough_contrast(visit, client, walker, scheme, tmp_path):
+    """The screenshots stay in pytest's temporary directory for manual review."""
     client.label(walker, "noon")
     page = visit("/", color_scheme=scheme)
     for name, path in paths(walker).items():
         page.goto(path)
-        for width, size in (("wide", DESK), ("narrow", PHONE)):
+        for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
             page.set_viewport_size(size)
             page.screenshot(path=tmp_path / f"{name}-{width}.png")
             assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
         assert page.evaluate(CONTRAST) == [], name
 
 
-def test_nothing_is_missed_when_nodes_die_and_the_last_one_still_shows_all(visit, fresh_cluster):
+def test_console_survives_failover_and_quorum_loss(visit, fresh_cluster):
     cluster = fresh_cluster()
     with running_console(cluster.endpoints) as address, Statehouse(cluster.endpoints) as client:
         client.put("walker", "tally", {"steps": 0}, reason="step 0", run_id="day-1")
@@ -376,17 +384,17 @@ def test_nothing_is_missed_when_nodes_die_and_the_last_one_still_shows_all(visit
         expect(page.locator(".health")).to_contain_text("2 of 3 nodes")
 
         cluster.kill(eventually(cluster.leader))
-        expect(page.locator(".health")).to_contain_text("1 of 3 nodes, nobody leads")
+        expect(page.locator(".health")).to_contain_text("1 of 3 nodes, no leader")
         for name, path in paths("walker").items():
-            began_s = time.monotonic()
-            answer = page.goto(path)
-            took_s = time.monotonic() - began_s
-            # Whoever waits for a leader waits for 30 s.
-            assert (name, answer.status, took_s < 10) == (name, 200, True), took_s
+            started_s = time.monotonic()
+            response = page.goto(path)
+            took_s = time.monotonic() - started_s
+            # A page that waited for a leader would take the full 30 s timeout.
+            assert (name, response.status, took_s < 10) == (name, 200, True), took_s
         assert page.context.request.get("/merge?source=a&target=b", timeout=10_000).status == 503
         page.goto("/key?id=walker&key=tally")
         page.get_by_role("link", name="Write…").click()
         fill(page, "Write")
-        expect(page.get_by_role("alert")).to_contain_text("most nodes do not answer")
-        expect(page.get_by_label("Why")).to_have_value("to see")
+        expect(page.get_by_role("alert")).to_contain_text("no quorum")
+        expect(page.get_by_label("Reason")).to_have_value("to see")
         page.close()

@@ -236,7 +236,7 @@ def test_exported_history_is_verified_offline(ctl, agent_id, commit_timestamps, 
     assert len(forgeries) > 40
     for description, text in forgeries:
         _, events = history_file.read(io.StringIO(text))
-        with suppress(history_file.FileError):
+        with suppress(history_file.HistoryFileError):
             assert not check_events(events).ok, description
 
 

@@ -45,7 +45,7 @@ def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
 
 def test_commit_view_shows_changes_reads_and_state(browser, clerk):
     page = browser.get_when("<b>3</b> of 3", f"/agent?id={clerk}")
-    assert "What it had read" in page
+    assert "What it read" in page
     assert '<i>limit</i> <span class="cut">100</span> → <span class="add">1000</span>' in page
     assert "by import: of policy.csv" in page
 
@@ -61,14 +61,14 @@ def test_recorded_calls_appear_in_the_timeline_and_the_commit_view(browser, clie
     page = browser.get_when("<b>2</b> of 2", f"/agent?id={agent_id}")
     assert page.count(summary) == 1
     at = next(iter(client.replay(agent_id, limit=1))).commit_ts
-    detail = browser.get(f"/moment?id={agent_id}&at={at}").text
+    detail = browser.get(f"/selection?id={agent_id}&at={at}").text
     assert summary in detail
     assert "Where is water? → In the north." in detail
 
 
 def test_earlier_commit_shows_the_state_at_that_time(browser, client, clerk):
     first = next(iter(client.replay(clerk, limit=1))).commit_ts
-    page = browser.get_when("<b>1</b> of 3", f"/moment?id={clerk}&at={first}")
+    page = browser.get_when("<b>1</b> of 3", f"/selection?id={clerk}&at={first}")
     assert "{<i>limit: </i>100}" in page
     assert "decision" not in page
 
@@ -83,9 +83,9 @@ def test_names_with_special_characters_are_escaped(browser, client, name):
 
 
 def test_unknown_agents_and_points_are_explained(browser):
-    assert "Nothing is known of an agent" in browser.get("/agent?id=nobody-here").text
+    assert "has no commits" in browser.get("/agent?id=nobody-here").text
     ahead = browser.get("/agent?id=x&at=999999999")
-    assert (ahead.status, "still to come" in ahead.text) == (400, True)
+    assert (ahead.status, "does not exist yet" in ahead.text) == (400, True)
     assert browser.get(f"/find?q={'9' * 5000}").status == 400
 
 
@@ -116,13 +116,13 @@ def test_content_security_policy_blocks_external_resources(browser):
     ("path", "expected"),
     [
         ("/key?id={}&key=policy", "of policy.csv"),
-        ("/alike?id={}", "note over time"),
+        ("/similar?id={}", "note over time"),
         ("/compare?id={}&a=1", "3 keys differ"),
         ("/runs", "Runs"),
         ("/run?run={}", "decided by hand"),
         ("/board?agent={}&key=policy", "limit"),
         ("/cluster", "n3"),
-        ("/change?do=erase&id={}&key=policy", "cannot be taken back"),
+        ("/change?do=erase&id={}&key=policy", "cannot be undone"),
     ],
 )
 def test_each_page_shows_its_content(browser, client, clerk, path, expected):
@@ -139,7 +139,7 @@ def test_change_requires_a_reason_and_the_current_version(browser, client, clerk
     path = f"/change?do=write&id={clerk}&key=policy"
     fields = {"value": '{"limit": 5}', "version": "2"}
     origin = {"origin": browser.base}
-    assert "say why" in browser.get(path, form(**fields), **origin).text
+    assert "a reason is required" in browser.get(path, form(**fields), **origin).text
     stale = browser.get(path, form(**fields | {"reason": "x", "version": "1"}), **origin)
     assert (stale.status, "expected version 1" in stale.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 1000}
@@ -164,7 +164,7 @@ def test_resubmitted_form_does_not_overwrite_a_newer_version(browser, client, cl
 @pytest.mark.parametrize("do", ["restore", "revert"])
 def test_rollback_and_revert_require_a_commit(browser, client, clerk, do):
     response = browser.get(f"/change?do={do}&id={clerk}", form(reason="x"), origin=browser.base)
-    assert (response.status, "does not say which commit" in response.text) == (409, True)
+    assert (response.status, "does not specify a commit" in response.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 1000}
 
 
@@ -198,8 +198,8 @@ def test_merge_asks_to_resolve_conflicts(browser, client, clerk):
         return form(reason="x", **{"choose policy": choice})
 
     first = browser.get(path).text
-    assert "which counts?" in first
-    assert "choose what policy" in browser.get(path, form(reason="x"), **origin).text
+    assert "Conflicts: choose a value" in first
+    assert "choose a value for policy" in browser.get(path, form(reason="x"), **origin).text
 
     client.put(clerk, "policy", {"limit": 3})
     rejected = browser.get(path, chosen(first), **origin)

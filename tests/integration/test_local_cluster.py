@@ -53,7 +53,7 @@ def test_cluster_lifecycle_from_the_command_line(tmp_path):
             again = _run("kill", "2", "--data", data)
             assert (again.returncode, again.stderr) == (
                 1,
-                "local_cluster: n2 does not run: there is nothing to kill\n",
+                "local_cluster: n2 is not running: there is nothing to kill\n",
             )
             assert client.get_state("a", "k").value == {"kept": True}
         assert _run("restart", "2", "--data", data).returncode == 0
@@ -209,7 +209,7 @@ def test_node_that_exits_on_startup_is_reported(tmp_path, monkeypatch):
     (directory / "n1" / "data").write_text("")
     result = _run("start", "--nodes", "1", "--base-port", "0", "--data", directory)
     assert result.returncode == 1
-    assert "n1 ended" in result.stderr
+    assert "n1 exited" in result.stderr
     assert LocalCluster(directory).node(1).pid() is None
 
 

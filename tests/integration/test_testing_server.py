@@ -88,7 +88,7 @@ def test_files_in_the_working_directory_do_not_shadow_the_servers_modules(tmp_pa
 
 def test_startup_failure_includes_the_servers_output(monkeypatch):
     monkeypatch.setattr(server, "DAEMON", (sys.executable, "-c", "print('disk full')"))
-    with pytest.raises(ClusterError, match="the node ended; it says:\ndisk full"):
+    with pytest.raises(ClusterError, match="the node exited; log:\ndisk full"):
         Server().start()
 
 

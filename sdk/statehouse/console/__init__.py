@@ -1,1 +1,1 @@
-"""Shows in a browser what agents knew, did and changed; `statehousectl console` starts it."""
+"""The web console for browsing agents' state and history. `statehousectl console` starts it."""

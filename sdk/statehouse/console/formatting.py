@@ -1,49 +1,45 @@
-"""Turns values, times and sizes into HTML. Pure; all text is escaped."""
+"""Format values, times and sizes as HTML. All text is escaped. No I/O."""
 
 from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, Preview, json_diff
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-
-    from statehouse import FieldChange, ReplayEvent
+from statehouse import ABSENT, FieldChange, Preview, ReplayEvent, json_diff
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
-"""Characters of a whole value that a page shows; the rest is a download."""
+"""Maximum characters of a value on a page; the rest is available as a download."""
 NOTABLE_BYTES: Final = 2000
-"""From here on a value's size is told beside it."""
-KEYS_TOLD: Final = 40
-"""So many of the keys that a commit wrote; it may have written a thousand."""
+"""Larger values are shown with their size."""
+KEYS_SHOWN: Final = 40
+"""Maximum number of keys listed for one commit."""
 HUES: Final = 8
-_UNSEEN: Final = re.compile("[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
-"""Marks that turn the text around them, or have no width."""
+_INVISIBLE: Final = re.compile("[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
+"""Bidirectional overrides and zero-width characters."""
 
 
 def visible(html: str) -> str:
-    """A page with the marks in its text spelt out: what is stored cannot read as something else.
+    """Escape invisible characters in text nodes, so that stored data cannot spoof other text.
 
-    Attributes keep them, for they lead on to the same names.
+    Attributes are left alone, because links must keep the exact names.
     """
-    if not _UNSEEN.search(html):
+    if not _INVISIBLE.search(html):
         return html
-    return re.sub(r">[^<]*", lambda text: _UNSEEN.sub(_spelt, text[0]), html)
+    return re.sub(r">[^<]*", lambda text: _INVISIBLE.sub(_escape_character, text[0]), html)
 
 
-def _spelt(mark: re.Match[str]) -> str:
+def _escape_character(mark: re.Match[str]) -> str:
     return f"\\u{ord(mark[0]):04x}"
 
 
 def line(value: Any, width: int = LINE_WIDTH) -> Markup:
-    """A value in one line of about `width` characters; the names of its fields are in grey."""
+    """Format a value as one line of about `width` characters, with field names in grey."""
     if value is ABSENT:
         return Markup("<em>nothing</em>")
     if isinstance(value, bytes):
@@ -53,30 +49,30 @@ def line(value: Any, width: int = LINE_WIDTH) -> Markup:
             return Markup("<em>{} of bytes</em>").format(size_text(value.size_bytes))
         return escape(value.start[:width]) + "…"
     parts: list[Markup] = []
-    left = width
+    remaining = width
     for is_name, text in _parts(value, width):
-        if left <= 0:
-            # A long text has said so itself.
+        if remaining <= 0:
+            # A truncated string already ends with an ellipsis.
             if not parts[-1].endswith("…"):
                 parts.append(Markup("…"))
             break
         parts.append(Markup("<i>{}</i>").format(text) if is_name else escape(text))
-        left -= len(text)
+        remaining -= len(text)
     return Markup("").join(parts)
 
 
 def _parts(value: Any, width: int) -> Iterator[tuple[bool, str]]:
-    """The text of a value in pieces; True: this one is a name."""
+    """Yield the fragments of a value's text as (is_field_name, text)."""
     if isinstance(value, dict):
         yield False, "{"
-        for place, (name, inner) in enumerate(value.items()):
-            yield True, f"{', ' if place else ''}{name[:width]}: "
+        for index, (name, inner) in enumerate(value.items()):
+            yield True, f"{', ' if index else ''}{name[:width]}: "
             yield from _parts(inner, width)
         yield False, "}"
     elif isinstance(value, list):
         yield False, "["
-        for place, inner in enumerate(value):
-            if place:
+        for index, inner in enumerate(value):
+            if index:
                 yield False, ", "
             yield from _parts(inner, width)
         yield False, "]"
@@ -88,22 +84,22 @@ def _parts(value: Any, width: int) -> Iterator[tuple[bool, str]]:
 
 
 def text(value: Any) -> str:
-    """A whole value to read or edit: JSON with one field a line, or the bytes in hexadecimal."""
+    """Format a complete value as indented JSON, or as hexadecimal for bytes."""
     if isinstance(value, bytes):
         return value.hex(" ")
     return json.dumps(value, ensure_ascii=False, indent=2)
 
 
 def whole(value: Any) -> str:
-    """A value to read, as far as a page shows it."""
-    told = value.start if isinstance(value, Preview) else value
-    told = told if isinstance(value, Preview) and isinstance(told, str) else text(told)
-    is_cut = isinstance(value, Preview) or len(told) > TEXT_LENGTH_MAX
-    return told[:TEXT_LENGTH_MAX] + ("…" if is_cut else "")
+    """Format a value for its own page, truncated to `TEXT_LENGTH_MAX`."""
+    content = value.start if isinstance(value, Preview) else value
+    content = content if isinstance(value, Preview) and isinstance(content, str) else text(content)
+    is_cut = isinstance(value, Preview) or len(content) > TEXT_LENGTH_MAX
+    return content[:TEXT_LENGTH_MAX] + ("…" if is_cut else "")
 
 
 def size_bytes(value: Any) -> int:
-    """How long the stored value is."""
+    """Return the encoded size of a value."""
     if isinstance(value, Preview):
         return value.size_bytes
     if isinstance(value, bytes):
@@ -112,7 +108,7 @@ def size_bytes(value: Any) -> int:
 
 
 def size_text(count: int) -> str:
-    """``844 kB``."""
+    """Format a byte count, such as `844 kB`."""
     size = float(count)
     for unit in ("B", "kB", "MB"):
         if size < 1000:
@@ -122,26 +118,26 @@ def size_text(count: int) -> str:
 
 
 def notable_size(value: Any) -> str:
-    """The size of a long value; that of bytes stands in their place already."""
+    """Format the size of a large JSON value. For bytes, `line` already shows the size."""
     is_raw = isinstance(value.start if isinstance(value, Preview) else value, bytes)
     size = size_bytes(value)
     return size_text(size) if size > NOTABLE_BYTES and not is_raw else ""
 
 
 def fields(before: Any, after: Any, count: int = 12) -> tuple[tuple[FieldChange, ...], int]:
-    """The first `count` fields that differ, and how many more there are."""
-    found = json_diff(before, after)
-    return found[:count], max(0, len(found) - count)
+    """Return the first `count` changed fields, and the number of remaining ones."""
+    changes = json_diff(before, after)
+    return changes[:count], max(0, len(changes) - count)
 
 
 def trace_id(traceparent: str) -> str:
-    """The id in a W3C traceparent; "": it is none."""
-    found = re.fullmatch(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}", traceparent)
-    return found[1] if found else ""
+    """Extract the trace ID from a W3C traceparent, or return "" if it is invalid."""
+    match = re.fullmatch(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}", traceparent)
+    return match[1] if match else ""
 
 
 def span(seconds: float) -> str:
-    """``45 s``, ``12 min``, ``3 h``, ``5 d``."""
+    """Format a duration, such as `45 s`, `12 min`, `3 h` or `5 d`."""
     seconds = max(0.0, seconds)
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
@@ -151,35 +147,35 @@ def span(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
-def ago(moment: datetime, now: datetime) -> Markup:
-    """How long ago it was; the browser keeps it fresh."""
-    return _time(moment, "ago", f"{span((now - moment).total_seconds())} ago")
+def ago(timestamp: datetime, now: datetime) -> Markup:
+    """Format a relative time, which the browser keeps up to date."""
+    return _time(timestamp, "ago", f"{span((now - timestamp).total_seconds())} ago")
 
 
-def clock(moment: datetime, now: datetime) -> Markup:
-    """The time of day, and the day if it was another; the browser puts it into its own zone."""
-    form = "%H:%M:%S" if moment.date() == now.date() else "%-d %b %H:%M"
-    return _time(moment, "clock", moment.strftime(form))
+def clock(timestamp: datetime, now: datetime) -> Markup:
+    """Format the time, with the date unless it is today. The browser converts it to local time."""
+    style = "%H:%M:%S" if timestamp.date() == now.date() else "%-d %b %H:%M"
+    return _time(timestamp, "clock", timestamp.strftime(style))
 
 
-def _time(moment: datetime, form: str, told: str) -> Markup:
-    exact = f"{moment:%Y-%m-%d %H:%M:%S.%f} UTC"
+def _time(timestamp: datetime, style: str, label: str) -> Markup:
+    exact = f"{timestamp:%Y-%m-%d %H:%M:%S.%f} UTC"
     tag = Markup('<time datetime="{}" data-as="{}" title="{}">{}</time>')
-    return tag.format(moment.isoformat(timespec="milliseconds"), form, exact, told)
+    return tag.format(timestamp.isoformat(timespec="milliseconds"), style, exact, label)
 
 
 def hue(name: str) -> str:
-    """The class of an actor's colour: one of eight, always the same for a name."""
+    """Return the CSS class of an actor's color, which is derived from its name."""
     return f"h{sum(name.encode()) % HUES}" if name else "nobody"
 
 
 def headline(event: ReplayEvent) -> str:
-    """Why a commit was made; if nobody said so, what it did."""
+    """Return the reason for a commit, or a summary of its operations if it has none."""
     if event.metadata.reason:
         return event.metadata.reason
     if not event.operations:
         return "wrote nothing here"
     first, more = event.operations[0], len(event.operations) - 1
-    did = "deleted" if first.deleted else "wrote"
-    told = str(first.mark) if first.mark else f"{did} {first.key}"
-    return f"{told} and {more} more" if more else told
+    verb = "deleted" if first.deleted else "wrote"
+    label = str(first.mark) if first.mark else f"{verb} {first.key}"
+    return f"{label} and {more} more" if more else label

@@ -1,29 +1,27 @@
-"""Reads forms that change something, and asks who does it and why."""
+"""Shared handling of the forms that write."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from statehouse import InvalidRequestError, PointOutOfRangeError
-
-if TYPE_CHECKING:
-    from statehouse.console.request_context import Visit
+from statehouse.console.request_context import RequestContext
 
 FORM_BYTES_MAX: Final = 4 * 1024 * 1024
-"""A value of the largest size, with each of its bytes quoted where that is usual."""
+"""Enough for a typical value of the maximum size after percent-encoding."""
 FIELDS_MAX: Final = 4096
-SEEN_WITHIN_S: Final = 1.0
+VISIBILITY_TIMEOUT_S: Final = 1.0
 
 
-async def read_form(visit: Visit) -> dict[str, str]:
-    """The fields of the form; raises InvalidRequestError if it is too large."""
-    if visit.console.read_only:
+async def read_form(context: RequestContext) -> dict[str, str]:
+    """Parse the form. Raises InvalidRequestError if it is invalid or the console is read-only."""
+    if context.console.read_only:
         raise InvalidRequestError("this console was started with --read-only")
     body = bytearray()
-    async for piece in visit.request.stream():
-        body += piece
+    async for chunk in context.request.stream():
+        body += chunk
         if len(body) > FORM_BYTES_MAX:
             raise InvalidRequestError("the form is too large; use statehousectl for such values")
     try:
@@ -33,26 +31,26 @@ async def read_form(visit: Visit) -> dict[str, str]:
     return dict(fields)
 
 
-def metadata(visit: Visit, form: dict[str, str]) -> dict[str, Any]:
-    """Who changes something and why, as the event keeps it; refuses if most nodes are away."""
-    if not visit.console.nodes.has_majority:
+def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
+    """Return the actor, reason and namespace for a write. Fails early without a quorum."""
+    if not context.console.nodes.has_quorum:
         raise InvalidRequestError(
-            "most nodes do not answer, so nothing can be written now; what you typed is still here"
+            "the cluster has no quorum, so nothing can be written now; your input is preserved"
         )
     if not form.get("reason", "").strip():
-        raise InvalidRequestError("say why: the history keeps the reason")
-    actor = form.get("actor", "").strip() or visit.console.actor
-    return {"actor": actor, "reason": form["reason"].strip(), "namespace": visit.namespace}
+        raise InvalidRequestError("a reason is required; it is recorded with the commit")
+    actor = form.get("actor", "").strip() or context.console.actor
+    return {"actor": actor, "reason": form["reason"].strip(), "namespace": context.namespace}
 
 
-async def seen(visit: Visit, commit_ts: int | None) -> None:
-    """Waits until the node that is read from has the commit, so that the next page shows it."""
+async def wait_until_visible(context: RequestContext, commit_ts: int | None) -> None:
+    """Wait briefly until stale reads include the commit, so that the next page shows it."""
     if commit_ts is None:
         return
-    ends_s = asyncio.get_running_loop().time() + SEEN_WITHIN_S
-    while asyncio.get_running_loop().time() < ends_s:
+    deadline_s = asyncio.get_running_loop().time() + VISIBILITY_TIMEOUT_S
+    while asyncio.get_running_loop().time() < deadline_s:
         try:
-            await visit.console.client.as_of(commit_ts, namespace=visit.namespace, stale=True)
+            await context.console.client.as_of(commit_ts, namespace=context.namespace, stale=True)
         except PointOutOfRangeError:
             await asyncio.sleep(0.02)
         else:

@@ -1,8 +1,8 @@
-"""Follows the cluster once for all browsers, and tells each which agents moved and how often.
+"""Live updates: one watch per namespace, fanned out to all browsers as commit counts per agent.
 
-A reader that is slow loses nothing it needs: it hears the sums, and asks for what it shows. An
-empty message says that from now on it hears of everything. What came between its page and that
-message, `moved_since` tells.
+Counts are coalesced, so a slow browser needs no buffer; it refetches what it displays. An empty
+message tells the browser that the watch has started. `moved_since` covers the gap between
+rendering a page and that message.
 """
 
 from __future__ import annotations
@@ -10,99 +10,95 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
 
-from statehouse import PermissionDeniedError, StatehouseError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from statehouse import AsyncStatehouse, ReplayEvent
+from statehouse import AsyncStatehouse, PermissionDeniedError, ReplayEvent, StatehouseError
 
 PAUSE_S: Final = 0.5
-"""Between two messages."""
+"""Minimum interval between messages."""
 HEARTBEAT_S: Final = 2.0
 RETRY_S: Final = 1.0
-LOOK_AGAIN_S: Final = 3.0
-AGENTS_TOLD_MAX: Final = 200
+POLL_INTERVAL_S: Final = 3.0
+AGENTS_PER_MESSAGE_MAX: Final = 200
 COUNTED_MAX: Final = 500
 
 
 class Listener:
-    """What one browser has not been told yet."""
+    """The changes that have not yet been sent to one browser."""
 
     def __init__(self) -> None:
         self._commits: Counter[str] = Counter()
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
         self.is_over = False
 
     def note(self, event: ReplayEvent) -> None:
-        """Counts an event for each agent that it wrote to."""
+        """Count an event for each agent that it wrote to."""
         self._commits.update({operation.agent_id for operation in event.operations})
-        self._moved.set()
+        self._changed.set()
 
     def wake(self) -> None:
-        """Has the next message sent, be it empty."""
-        self._moved.set()
+        """Trigger a message, even an empty one."""
+        self._changed.set()
 
     def nudge(self) -> None:
-        """Says that something may have moved."""
+        """Report that any agent may have changed."""
         self._commits["*"] = 1
-        self._moved.set()
+        self._changed.set()
 
     def end(self) -> None:
-        """Lets its stream end."""
+        """End this listener's stream."""
         self.is_over = True
-        self._moved.set()
+        self._changed.set()
 
     async def wait(self) -> bool:
-        """Whether anything moved before the next heartbeat is due."""
+        """Wait for a change. Return False if a heartbeat is due first."""
         try:
             async with asyncio.timeout(HEARTBEAT_S):
-                await self._moved.wait()
+                await self._changed.wait()
         except TimeoutError:
             return False
         return True
 
     def take(self) -> dict[str, int]:
-        """The agents that moved most since it was last asked."""
-        told, self._commits = self._commits, Counter()
-        self._moved.clear()
-        return dict(told.most_common(AGENTS_TOLD_MAX))
+        """Return the counts of the most active agents, and reset all counts."""
+        commits, self._commits = self._commits, Counter()
+        self._changed.clear()
+        return dict(commits.most_common(AGENTS_PER_MESSAGE_MAX))
 
 
-class Live:
-    """The stream of one namespace; it is read while anybody listens."""
+class ChangeFeed:
+    """The change feed of one namespace. It watches only while a browser is listening."""
 
     def __init__(self, client: AsyncStatehouse, namespace: str) -> None:
         self._client, self._namespace = client, namespace
         self._listeners: set[Listener] = set()
         self._reading: asyncio.Task[None] | None = None
-        self._follows = False
+        self._is_watching = False
 
     async def messages(self, health: Callable[[], tuple[str, bool]]) -> AsyncIterator[str]:
-        """Server-sent events: `{agent: commits}`, twice a second at most.
+        """Yield server-sent events with `{agent: commits}`, at most twice a second.
 
-        And an event `health` whenever that changes: how the cluster is, and whether it is well.
+        A `health` event, with a summary and a healthy flag, is sent whenever `health()` changes.
         """
         listener = Listener()
         self._listeners.add(listener)
         if self._reading is None:
-            self._follows = False
+            self._is_watching = False
             self._reading = asyncio.create_task(self._read())
-        if self._follows:
+        if self._is_watching:
             listener.wake()
         try:
             yield "retry: 1000\n\n"
-            told = None
+            last_health = None
             while not listener.is_over:
-                if told != (told := health()):
-                    yield f"event: health\ndata: {json.dumps(told)}\n\n"
+                if last_health != (last_health := health()):
+                    yield f"event: health\ndata: {json.dumps(last_health)}\n\n"
                 if await listener.wait():
                     yield f"data: {json.dumps(listener.take())}\n\n"
                     await asyncio.sleep(PAUSE_S)
                 else:
-                    yield ": still here\n\n"
+                    yield ": keep-alive\n\n"
         finally:
             self._listeners.discard(listener)
             if not self._listeners and self._reading is not None:
@@ -110,7 +106,7 @@ class Live:
                 self._reading = None
 
     def end(self) -> None:
-        """Ends all streams: the console is about to end, and browsers would hold it up."""
+        """End all streams, which would otherwise delay shutdown."""
         for listener in self._listeners:
             listener.end()
 
@@ -121,7 +117,7 @@ class Live:
                 if start is None:
                     now = await self._client.as_of(None, namespace=self._namespace, stale=True)
                     start = now.commit_ts + 1
-                    self._follows = True
+                    self._is_watching = True
                     for listener in self._listeners:
                         listener.wake()
                 events = self._client.replay(
@@ -132,24 +128,24 @@ class Live:
                     for listener in self._listeners:
                         listener.note(event)
             except PermissionDeniedError:
-                # Who may not read the whole namespace looks again now and then.
-                await asyncio.sleep(LOOK_AGAIN_S)
+                # Without permission to watch the whole namespace, fall back to polling.
+                await asyncio.sleep(POLL_INTERVAL_S)
                 for listener in self._listeners:
                     listener.nudge()
             except StatehouseError:
-                # Nobody answers: pages say so.
+                # The cluster is unreachable, which the pages already show.
                 await asyncio.sleep(RETRY_S)
 
 
 async def moved_since(client: AsyncStatehouse, namespace: str, commit_ts: int) -> dict[str, int]:
-    """The agents that moved after a commit, as a message tells them; `*`: too many to count."""
+    """Return commit counts per agent since `commit_ts`, or `{"*": 1}` if there are too many."""
     listener = Listener()
-    about: dict[str, Any] = {"namespace": namespace, "stale": True, "limit": COUNTED_MAX}
+    options: dict[str, Any] = {"namespace": namespace, "stale": True, "limit": COUNTED_MAX}
     count = 0
     try:
-        async for event in client.replay("", commit_ts + 1, preview_bytes=0, **about):
+        async for event in client.replay("", commit_ts + 1, preview_bytes=0, **options):
             listener.note(event)
             count += 1
     except PermissionDeniedError:
-        return {}  # who may not read the whole namespace looks again anyway
+        return {}  # Such users are served by polling.
     return {"*": 1} if count == COUNTED_MAX else listener.take()

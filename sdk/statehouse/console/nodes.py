@@ -1,23 +1,20 @@
-"""Asks every node for its state now and then, once for all browsers."""
+"""Poll the status of all nodes, once on behalf of all browsers."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from statehouse import NodeStatus, StatehouseError
+from statehouse import AsyncStatehouse, NodeStatus, StatehouseError
 
-if TYPE_CHECKING:
-    from statehouse import AsyncStatehouse
-
-EVERY_S: Final = 2.0
-ANSWER_S: Final = 1.5
+POLL_INTERVAL_S: Final = 2.0
+POLL_TIMEOUT_S: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node, and what it said of itself; None: it did not answer."""
+    """A node and its status, which is None if it did not respond."""
 
     address: str
     status: NodeStatus | None
@@ -25,61 +22,61 @@ class Node:
 
 
 class Nodes:
-    """The cluster as its nodes told it last."""
+    """The most recently polled state of the cluster."""
 
     def __init__(self, client: AsyncStatehouse) -> None:
         self._client = client
         self.found: tuple[Node, ...] = ()
 
     async def watch(self) -> None:
-        """Asks for ever."""
+        """Poll until cancelled."""
         while True:
-            await self.ask()
-            await asyncio.sleep(EVERY_S)
+            await self.poll()
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def ask(self) -> None:
-        """Asks each member once; any node, as long as none has named the members."""
+    async def poll(self) -> None:
+        """Poll each member once, or any node while the members are unknown."""
         addresses = [node.address for node in self.found if node.address]
         for status in self.up:
             addresses = [member.client_address for member in status.members] or addresses
-        self.found = tuple(await asyncio.gather(*map(self._ask, addresses or [""])))
+        self.found = tuple(await asyncio.gather(*map(self._poll_node, addresses or [""])))
 
-    async def _ask(self, address: str) -> Node:
+    async def _poll_node(self, address: str) -> Node:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(POLL_TIMEOUT_S):
                 status = await self._client.cluster.status(address or None)
                 return Node(address or status.address, status)
         except TimeoutError:
-            return Node(address, None, "no answer")
+            return Node(address, None, "no response")
         except StatehouseError as error:
             return Node(address, None, str(error))
 
     @property
     def up(self) -> list[NodeStatus]:
-        """What those said that answered."""
+        """The statuses of the nodes that responded."""
         return [node.status for node in self.found if node.status is not None]
 
     @property
     def leader(self) -> str:
-        """The name of the leader; empty: there is none."""
+        """The name of the leader, or "" if there is none."""
         return next((status.name for status in self.up if status.role == "leader"), "")
 
     @property
     def health(self) -> str:
-        """How the cluster is, in a few words."""
+        """A short summary of the cluster's health."""
         if not self.up:
-            return "no node answers"
+            return "no node is reachable"
         up = f"{len(self.up)} of {len(self.found)} nodes"
-        return f"{up}, {self.leader} leads" if self.leader else f"{up}, nobody leads: reading only"
+        return f"{up}, leader {self.leader}" if self.leader else f"{up}, no leader: read-only"
 
     @property
-    def has_majority(self) -> bool:
-        """Whether enough nodes answer to agree on a write."""
+    def has_quorum(self) -> bool:
+        """Whether a majority of the nodes responded."""
         return 2 * len(self.up) > len(self.found)
 
     @property
-    def is_well(self) -> bool:
-        """Whether all nodes answer, serve and follow one leader."""
+    def is_healthy(self) -> bool:
+        """Whether all nodes respond, are serving and agree on the leader."""
         leader = self.leader
         following = [
             status

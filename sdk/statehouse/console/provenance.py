@@ -1,46 +1,45 @@
-"""Cuts an explanation down to what a person can take in: two steps back, each commit once. Pure."""
+"""Reduce an explanation to a short list: two levels deep, each commit expanded once. No I/O."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from statehouse import ExplainedCommit, Explanation
+from statehouse import ExplainedCommit, Explanation
 
 DEPTH_MAX: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """A commit that led to a value, and how."""
+    """A commit that contributed to a value, and how."""
 
     commit: ExplainedCommit
     depth: int
     how: str
     is_repeated: bool
-    """It stands above already, with what led to it."""
+    """Whether the commit was already expanded earlier in the list."""
 
 
-def reasons(why: Explanation) -> list[Reason]:
-    """The commit that set the value, and below each commit what it had read or was caused by."""
-    found: list[Reason] = []
-    told: set[int] = set()
+def reasons(explanation: Explanation) -> list[Reason]:
+    """List the commit that set the value and, depth first, those it read or was caused by."""
+    entries: list[Reason] = []
+    expanded: set[int] = set()
 
-    def tell(commit: ExplainedCommit, depth: int, how: str) -> None:
-        found.append(Reason(commit, depth, how, commit.commit_ts in told))
-        if commit.commit_ts in told or depth == DEPTH_MAX:
+    def add(commit: ExplainedCommit, depth: int, how: str) -> None:
+        entries.append(Reason(commit, depth, how, commit.commit_ts in expanded))
+        if commit.commit_ts in expanded or depth == DEPTH_MAX:
             return
-        told.add(commit.commit_ts)
-        causes = {cause.commit_ts: ["caused by"] for cause in why.causes_of(commit)}
-        for read, made in why.reads_of(commit):
-            if made is not None and made.commit_ts != commit.commit_ts:
-                # Without a version, the node has hidden which key it was.
-                what = f"{read.key} v{read.version}" if read.version else "what you may not see"
-                causes.setdefault(made.commit_ts, []).append(f"read {what}")
-        for commit_ts, ways in causes.items():
-            tell(why.commits[commit_ts], depth + 1, ", ".join(ways))
+        expanded.add(commit.commit_ts)
+        causes = {cause.commit_ts: ["caused by"] for cause in explanation.causes_of(commit)}
+        for read, writer in explanation.reads_of(commit):
+            if writer is not None and writer.commit_ts != commit.commit_ts:
+                # A read without a version is one whose key the node has redacted.
+                target = f"{read.key} v{read.version}" if read.version else "a redacted key"
+                causes.setdefault(writer.commit_ts, []).append(f"read {target}")
+        for commit_ts, relations in causes.items():
+            add(explanation.commits[commit_ts], depth + 1, ", ".join(relations))
 
-    if why.root is not None:
-        tell(why.root, 0, "")
-    return found
+    if explanation.root is not None:
+        add(explanation.root, 0, "")
+    return entries

@@ -1,52 +1,51 @@
-"""Asks the cluster what pages show; all of a page is read at one commit.
+"""The queries behind the pages. Each page is read at a single commit.
 
-Every read is stale: any node answers, also one that is left alone.
+All reads are stale reads, so any node can serve them, even without a quorum.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import ABSENT, PermissionDeniedError, TrimmedError
+from statehouse import (
+    ABSENT,
+    Activity,
+    AsyncStatehouse,
+    Explanation,
+    KeyVersion,
+    Label,
+    Lineage,
+    Operation,
+    PermissionDeniedError,
+    Read,
+    RecentRuns,
+    ReplayEvent,
+    StateResult,
+    TrimmedError,
+)
 from statehouse.console import timeline
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from statehouse import (
-        Activity,
-        AsyncStatehouse,
-        Explanation,
-        KeyVersion,
-        Label,
-        Lineage,
-        Operation,
-        Read,
-        RecentRuns,
-        ReplayEvent,
-        StateResult,
-    )
-    from statehouse.console.timeline import Timeline
+from statehouse.console.timeline import Timeline
 
 PREVIEW_BYTES: Final = 4096
 LOG_EVENTS: Final = 60
-"""Before the moment that is shown, and as many after it."""
+"""The log shows this many events before the selected commit, and as many after it."""
 READS_SHOWN: Final = 16
-KEYS_AT_ONCE: Final = 200
+KEYS_PER_PAGE: Final = 200
 FOLDERS_MAX: Final = 40
-RUNS_AT_ONCE: Final = 40
-AGENTS_ASKED: Final = 100
+RUNS_PER_PAGE: Final = 40
+AGENTS_PER_PAGE: Final = 100
 AGENTS_SEARCHED_MAX: Final = 1000
-LAST: Final = "\U0010ffff"
-"""Behind a folder's name it sorts after all keys in it."""
+MAX_CHARACTER: Final = "\U0010ffff"
+"""Appended to a prefix, this sorts after all keys with that prefix."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """One event of an agent, and where it stands in the agent's life."""
+class Selection:
+    """The selected event, with its neighbors and its position in the agent's history."""
 
     event: ReplayEvent
     older: int | None
@@ -57,9 +56,9 @@ class Moment:
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """A key that a commit had read, and the operation that had set it.
+    """A key that a commit read, with the event and operation that had set it.
 
-    None: it was not there, or is no longer kept.
+    Both are None if the key did not exist or that version has been trimmed.
     """
 
     read: Read
@@ -68,85 +67,85 @@ class Input:
 
     @property
     def is_kept(self) -> bool:
-        """Whether the history still tells what was read."""
+        """Whether the version that was read is still in the history."""
         return self.operation is not None or not self.read.version
 
     @property
     def value(self) -> Any:
-        """What was read."""
-        there = self.operation is not None and not self.operation.deleted
-        return self.operation.value if self.operation and there else ABSENT
+        """The value that was read."""
+        exists = self.operation is not None and not self.operation.deleted
+        return self.operation.value if self.operation and exists else ABSENT
 
     @property
     def before(self) -> Any:
-        """What the key had held before that."""
+        """The key's value before the version that was read."""
         return before(self.operation) if self.operation else ABSENT
 
 
 def before(operation: Operation) -> Any:
-    """What the key held before the operation; ABSENT: nothing."""
-    was = operation.before
-    return was.value if was is not None and was.exists else ABSENT
+    """Return the key's value before the operation, or ABSENT."""
+    previous = operation.before
+    return previous.value if previous is not None and previous.exists else ABSENT
 
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """The keys with the same first part; "": those without a folder."""
+    """Keys with the same first path segment. The name is "" for keys without a slash."""
 
     name: str
     records: list[StateResult]
     more: bool = False
-    """There are more keys than these."""
+    """Whether `records` is truncated."""
 
 
-class Source:
-    """One namespace as it is at one commit, `head`."""
+class NamespaceView:
+    """One namespace as of the commit `head`."""
 
     def __init__(self, client: AsyncStatehouse, namespace: str, head: int) -> None:
         self.client = client
         self.namespace = namespace
         self.head = head
-        self._about: dict[str, Any] = {"namespace": namespace, "stale": True}
+        self._scope: dict[str, Any] = {"namespace": namespace, "stale": True}
 
     # -- Events ---------------------------------------------------------------------------------
 
     async def events(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
-        """The events of an agent; long values are cut."""
-        options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options | self._about
+        """Return an agent's events, with long values truncated."""
+        options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options | self._scope
         return await _all(self.client.replay(agent_id, **options))
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
-        """The events around a commit, the newest first, without values."""
+        """Return the events around a commit, newest first, without values."""
         old, new = await asyncio.gather(
             self.events(agent_id, last=LOG_EVENTS, end_ts=at, preview_bytes=0),
             self.events(agent_id, start_ts=at + 1, limit=LOG_EVENTS, preview_bytes=0),
         )
         return (old + new)[::-1]
 
-    async def moment(self, agent_id: str, at: int) -> Moment | None:
-        """The agent's last event up to a commit; None: it had none."""
-        found, old, new, then, now = await asyncio.gather(
+    async def selection(self, agent_id: str, at: int) -> Selection | None:
+        """Select the agent's last event at or before a commit, if any."""
+        selected, old, new, then, now = await asyncio.gather(
             self.events(agent_id, end_ts=at, last=1, with_reads=True, with_before=True),
-            # The one before may have a thousand keys, and only its number is shown.
+            # Fetch the previous event without values: only its commit_ts is needed.
             self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
             self.events(agent_id, start_ts=at + 1, limit=1, preview_bytes=0),
             self.activity(agent_id, end_ts=at, columns=1),
             self.activity(agent_id, end_ts=self.head, columns=1),
         )
-        if not found:
+        if not selected:
             return None
         older = old[0].commit_ts if len(old) > 1 else None
         newer = new[0].commit_ts if new else None
-        return Moment(found[0], older, newer, then.events, now.events)
+        return Selection(selected[0], older, newer, then.events, now.events)
 
     async def inputs(self, event: ReplayEvent) -> list[Input]:
-        """What a commit had read, and how each of these came to be so."""
+        """Return the keys that a commit read, with the commits that had set them."""
         return await asyncio.gather(*map(self._input, (event.reads or ())[:READS_SHOWN]))
 
     async def _input(self, read: Read) -> Input:
         if not read.commit_ts:
             return Input(read, None, None)
-        found = self.client.replay(
+        events = self.client.replay(
             read.agent_id,
             read.commit_ts,
             read.commit_ts,
@@ -156,34 +155,34 @@ class Source:
             stale=True,
             with_before=True,
         )
-        with suppress(TrimmedError):  # the page says so, and shows the others
-            for event in await _all(found):
+        with suppress(TrimmedError):  # The page marks this input and shows the others.
+            for event in await _all(events):
                 for operation in event.operations:
                     if operation.key == read.key and operation.mark is None:
                         return Input(read, event, operation)
         return Input(read, None, None)
 
     async def latest(self, prefix: str = "") -> list[ReplayEvent]:
-        """The last events of the first agents that the user may read, the latest first.
+        """Return the last event of each of the first readable agents, newest first.
 
-        For users who may not read the whole namespace, and so not what happened last in it.
+        This is the fallback for users without permission to read the whole namespace.
         """
-        names = await self.client.list_agents(prefix=prefix, limit=AGENTS_ASKED, **self._about)
-        about = {"last": 1, "preview_bytes": 0}
-        found = await asyncio.gather(*(self.events(name, **about) for name in names))
-        events = [event for events in found for event in events]
+        names = await self.client.list_agents(prefix=prefix, limit=AGENTS_PER_PAGE, **self._scope)
+        options = {"last": 1, "preview_bytes": 0}
+        per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
+        events = [event for events in per_agent for event in events]
         return sorted(events, key=lambda event: -event.commit_ts)
 
     async def recent_runs(self, prefix: str, before: int | None = None) -> RecentRuns:
-        """The runs with this prefix, the latest first; before: only earlier ones."""
+        """Return a page of the runs with this prefix, newest first."""
         return await self.client.recent_runs(
-            prefix=prefix, before=before, limit=RUNS_AT_ONCE, **self._about
+            prefix=prefix, before=before, limit=RUNS_PER_PAGE, **self._scope
         )
 
     async def first(self, **options: Any) -> ReplayEvent | None:
-        """The first event of the namespace that these options find.
+        """Return the first event in the namespace that matches the replay options.
 
-        Without the right to read the whole namespace, it searches the first thousand agents.
+        Without permission to read the whole namespace, only the first 1,000 agents are searched.
         """
         options = {"limit": 1, "preview_bytes": 0} | options
         try:
@@ -191,11 +190,11 @@ class Source:
         except PermissionDeniedError:
             pass
         after = ""
-        for _ in range(AGENTS_SEARCHED_MAX // AGENTS_ASKED):
-            names = await self.client.list_agents(after=after, limit=AGENTS_ASKED, **self._about)
-            found = await asyncio.gather(*(self.events(name, **options) for name in names))
-            events = [event for events in found for event in events]
-            if events or len(names) < AGENTS_ASKED:
+        for _ in range(AGENTS_SEARCHED_MAX // AGENTS_PER_PAGE):
+            names = await self.client.list_agents(after=after, limit=AGENTS_PER_PAGE, **self._scope)
+            per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
+            events = [event for events in per_agent for event in events]
+            if events or len(names) < AGENTS_PER_PAGE:
                 return min(events, key=lambda event: event.commit_ts, default=None)
             after = names[-1]
         return None
@@ -203,98 +202,103 @@ class Source:
     # -- Relations ------------------------------------------------------------------------------
 
     async def lineage(self, agent_id: str) -> Lineage:
-        """Where the agent comes from, and its forks."""
-        return await self.client.lineage(agent_id, **self._about)
+        """Return the agent's ancestors and forks."""
+        return await self.client.lineage(agent_id, **self._scope)
 
     async def labels(self, agent_id: str) -> list[Label]:
-        """The labels that people and programs gave it, but not those that keep merges."""
-        found = await self.client.list_labels(agent_id, **self._about)
-        return [one for one in found if not one.name.startswith(("merged/", "merged-keys/"))]
+        """Return the agent's labels, except the internal ones that track merges."""
+        labels = await self.client.list_labels(agent_id, **self._scope)
+        return [label for label in labels if not label.name.startswith(("merged/", "merged-keys/"))]
 
     # -- One key --------------------------------------------------------------------------------
 
     async def get(self, agent_id: str, key: str, at: int) -> Any:
-        """The value that a key had at a commit; None: none."""
-        found = await self.client.get_state(
-            agent_id, key, at=at, preview_bytes=PREVIEW_BYTES, **self._about
+        """Return the value of a key at a commit, or None."""
+        record = await self.client.get_state(
+            agent_id, key, at=at, preview_bytes=PREVIEW_BYTES, **self._scope
         )
-        return found.value
+        return record.value
 
     async def versions(
         self, agent_id: str, key: str, at: int, before: int | None, limit: int, preview_bytes: int
     ) -> list[KeyVersion]:
-        """The versions of a key up to a commit, the newest first; before: only earlier ones."""
-        options: dict[str, Any] = self._about | {"end_ts": at, "after_version": before}
-        found = self.client.history(
+        """Return a page of a key's versions up to a commit, newest first."""
+        options: dict[str, Any] = self._scope | {"end_ts": at, "after_version": before}
+        versions = self.client.history(
             agent_id, key, reverse=True, limit=limit, preview_bytes=preview_bytes, **options
         )
-        return [version async for version in found]
+        return [version async for version in versions]
 
     async def explain(self, agent_id: str, key: str, at: int, limit: int) -> Explanation:
-        """What led to the value that the key had at a commit."""
-        return await self.client.explain(agent_id, key, at, limit=limit, **self._about)
+        """Return the provenance of a key's value at a commit."""
+        return await self.client.explain(agent_id, key, at, limit=limit, **self._scope)
 
     # -- Time -----------------------------------------------------------------------------------
 
     async def activity(self, agent_id: str, **options: Any) -> Activity:
-        """How many events the agent had when."""
-        return await self.client.activity(agent_id, **options, **self._about)
+        """Return a histogram of the agent's events."""
+        return await self.client.activity(agent_id, **options, **self._scope)
 
     async def timeline(self, agent_id: str, start: int | None, end: int | None) -> Timeline:
-        """The agent's line, or a part of it between two commits."""
-        whole = await self.activity(agent_id, start_ts=start, end_ts=end, columns=timeline.COLUMNS)
-        parts = timeline.stretches(whole)
+        """Build the agent's timeline, optionally between two commits."""
+        overview = await self.activity(
+            agent_id, start_ts=start, end_ts=end, columns=timeline.COLUMNS
+        )
+        buckets = timeline.time_buckets(overview)
         activities = await asyncio.gather(
             *(
                 self.activity(
-                    agent_id, start_ts=one.first, end_ts=one.last, columns=one.right - one.left
+                    agent_id,
+                    start_ts=bucket.first,
+                    end_ts=bucket.last,
+                    columns=bucket.right - bucket.left,
                 )
-                for one in parts
+                for bucket in buckets
             )
         )
-        return timeline.timeline(parts, activities)
+        return timeline.timeline(buckets, activities)
 
     # -- State ----------------------------------------------------------------------------------
 
     async def folders(self, agent_id: str, at: int, after: str = "") -> list[Folder]:
-        """The agent's keys at a commit, in folders; of each large one only the first."""
-        found: dict[str, Folder] = {}
-        while len(found) < FOLDERS_MAX:
+        """Return the agent's keys at a commit, grouped by prefix. Large groups are truncated."""
+        groups: dict[str, Folder] = {}
+        while len(groups) < FOLDERS_MAX:
             records = await self.keys(agent_id, at, after=after)
             for record in records:
                 name = folder_of(record.key)
-                found.setdefault(name, Folder(name, [])).records.append(record)
-            if len(records) < KEYS_AT_ONCE:
+                groups.setdefault(name, Folder(name, [])).records.append(record)
+            if len(records) < KEYS_PER_PAGE:
                 break
-            # Maybe there are very many more like the last one: go on behind its folder.
+            # The last group may be huge, so skip the rest of it.
             name = folder_of(records[-1].key)
-            found[name] = Folder(name, found[name].records, more=True)
+            groups[name] = Folder(name, groups[name].records, more=True)
             if not name:
                 break
-            after = name + LAST
-        return [found[name] for name in sorted(found)]
+            after = name + MAX_CHARACTER
+        return [groups[name] for name in sorted(groups)]
 
     async def keys(
         self, agent_id: str, at: int, prefix: str = "", after: str = ""
     ) -> list[StateResult]:
-        """A page of keys with their values, long ones cut."""
-        options: dict[str, Any] = self._about | {"at": at, "after": after, "limit": KEYS_AT_ONCE}
+        """Return a page of keys, with long values truncated."""
+        options: dict[str, Any] = self._scope | {"at": at, "after": after, "limit": KEYS_PER_PAGE}
         return await self.client.scan_prefix(
             agent_id, prefix, preview_bytes=PREVIEW_BYTES, **options
         )
 
 
 def folder_of(key: str) -> str:
-    """``step/`` for ``step/0001``; "" for a key without a folder."""
+    """Return `step/` for `step/0001`, or "" for a key without a slash."""
     name, slash, _ = key.partition("/")
     return name + slash if slash else ""
 
 
-async def _all(found: AsyncIterator[ReplayEvent]) -> list[ReplayEvent]:
-    return [event async for event in found]
+async def _all(events: AsyncIterator[ReplayEvent]) -> list[ReplayEvent]:
+    return [event async for event in events]
 
 
-async def open_source(client: AsyncStatehouse, namespace: str) -> Source:
-    """Finds the last commit; all that is asked then is answered as of that one."""
+async def open_view(client: AsyncStatehouse, namespace: str) -> NamespaceView:
+    """Open a view of the namespace as of its latest commit."""
     now = await client.as_of(None, namespace=namespace, stale=True)
-    return Source(client, namespace, now.commit_ts)
+    return NamespaceView(client, namespace, now.commit_ts)

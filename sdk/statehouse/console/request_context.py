@@ -1,56 +1,50 @@
-"""Reads one request, and makes its page from a template."""
+"""Per-request state: query parameters, links and template rendering."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
-from statehouse import ABSENT
+from statehouse import ABSENT, AsyncStatehouse
 from statehouse.console import formatting, timeline
-from statehouse.console.queries import before, open_source
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import datetime
-
-    from starlette.requests import Request
-
-    from statehouse import AsyncStatehouse
-    from statehouse.console.live import Live
-    from statehouse.console.nodes import Nodes
-    from statehouse.console.queries import Source
+from statehouse.console.live import ChangeFeed
+from statehouse.console.nodes import Nodes
+from statehouse.console.queries import NamespaceView, before, open_view
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Console:
-    """What all requests share."""
+    """State shared by all requests."""
 
     client: AsyncStatehouse
     nodes: Nodes
-    lives: dict[str, Live]
-    """By namespace."""
+    feeds: dict[str, ChangeFeed]
+    """The change feed of each namespace."""
     now: Callable[[], datetime]
     actor: str = "console"
-    """Who writes, unless the form says otherwise."""
+    """The default actor for writes."""
     read_only: bool = False
     trace_url: str = ""
 
 
 def _templates() -> Environment:
-    found = Environment(
+    environment = Environment(
         loader=PackageLoader("statehouse.console"),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    found.globals |= {"ABSENT": ABSENT, "KEYS_TOLD": formatting.KEYS_TOLD}
-    found.tests["inside"] = str.startswith
+    environment.globals |= {"ABSENT": ABSENT, "KEYS_SHOWN": formatting.KEYS_SHOWN}
+    environment.tests["inside"] = str.startswith
     for function in (
         before,
         formatting.fields,
@@ -64,15 +58,15 @@ def _templates() -> Environment:
         formatting.whole,
         timeline.bars_path,
     ):
-        found.globals[function.__name__] = function
-    return found
+        environment.globals[function.__name__] = function
+    return environment
 
 
 TEMPLATES: Final = _templates()
 
 
-class Visit:
-    """One request: its arguments, and the page that answers it."""
+class RequestContext:
+    """One request, with helpers to read its parameters and render its page."""
 
     def __init__(self, console: Console, request: Request) -> None:
         self.console = console
@@ -80,39 +74,35 @@ class Visit:
         self.now = console.now()
         self.namespace = self.text("ns") or console.client.namespace
         self.head = 0
-        """The commit that the page is read at; 0: none yet."""
-
-    # -- Arguments ------------------------------------------------------------------------------
+        """The commit that the page is read at, or 0 before the first read."""
 
     def text(self, name: str) -> str:
-        """An argument of the address; "": it is not there."""
+        """Return a query parameter, or "" if it is missing."""
         return str(self.request.query_params.get(name, ""))
 
     def texts(self, name: str) -> list[str]:
-        """All arguments of this name."""
+        """Return all values of a repeated query parameter."""
         return list(self.request.query_params.getlist(name))
 
     def number(self, name: str) -> int | None:
-        """An argument that is a number; None: it is not there, or none."""
+        """Return an integer query parameter, or None if it is missing or invalid."""
         return number_in(self.text(name))
 
-    async def source(self) -> Source:
-        """The cluster at its last commit, from which all of the page is read."""
-        source = await open_source(self.console.client, self.namespace)
-        self.head = source.head
-        return source
-
-    # -- Answers --------------------------------------------------------------------------------
+    async def view(self) -> NamespaceView:
+        """Open the view from which the whole page is read."""
+        view = await open_view(self.console.client, self.namespace)
+        self.head = view.head
+        return view
 
     def link(self, page: str, /, **arguments: Any) -> str:
-        """The address of a page with these arguments; those that are None or "" are left out."""
+        """Build the URL of a page, omitting empty arguments."""
         if self.namespace != self.console.client.namespace:
             arguments["ns"] = self.namespace
-        given = {name: one for name, one in arguments.items() if one not in (None, "", [])}
-        return f"/{page}" + (f"?{urlencode(given, doseq=True)}" if given else "")
+        query = {name: value for name, value in arguments.items() if value not in (None, "", [])}
+        return f"/{page}" + (f"?{urlencode(query, doseq=True)}" if query else "")
 
-    def page(self, template: str, *, status: int = 200, **facts: Any) -> HTMLResponse:
-        """Makes the page."""
+    def page(self, template: str, *, status: int = 200, **variables: Any) -> HTMLResponse:
+        """Render a template."""
         query = self.request.url.query
         html = TEMPLATES.get_template(template).render(
             address=self.request.url.path + (f"?{query}" if query else ""),
@@ -124,11 +114,11 @@ class Visit:
             namespace=self.namespace,
             nodes=self.console.nodes,
             path=self.request.url.path,
-            **facts,
+            **variables,
         )
         return HTMLResponse(formatting.visible(html), status, {"Cache-Control": "no-store"})
 
 
 def number_in(text: str) -> int | None:
-    """The number that the text is; None: it is none, or larger than any of a cluster."""
+    """Parse a non-negative integer that fits in 64 bits, or return None."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else None

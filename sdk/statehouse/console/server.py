@@ -1,4 +1,4 @@
-"""Runs the console: one process that serves pages and is a client of the cluster."""
+"""Run the console: an HTTP server that is also a client of the cluster."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import logging
 import secrets
 import socket
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import uvicorn
@@ -22,13 +22,10 @@ from statehouse.console.auth import LOOPBACK
 from statehouse.console.nodes import Nodes
 from statehouse.console.request_context import Console
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """How to run it; the cluster's part is as for every client."""
+    """The console's options, followed by the usual client settings."""
 
     host: str
     port: int
@@ -43,28 +40,28 @@ class Settings:
 
 
 def run(settings: Settings, ready: Callable[[str], None], warn: Callable[[str], None]) -> None:
-    """Serves until it is interrupted.
+    """Serve until interrupted.
 
-    `ready` is given the address to open; `warn`, before that, why pages will be empty at first.
+    `ready` receives the URL to open. Before that, `warn` is called if no node is reachable.
     """
     public = urlsplit(settings.public_url)
     is_site = public.scheme in ("http", "https") and public.netloc and not public.path.strip("/")
     if settings.public_url and not is_site:
         raise InvalidRequestError(
-            f"--public-url is {settings.public_url!r}; give https:// and a name, without a path"
+            f"invalid --public-url {settings.public_url!r}; use https://HOST without a path"
         )
     if settings.host not in LOOPBACK and not settings.public_url:
         raise InvalidRequestError(
-            f"{settings.host} can be reached by others, who would see the token and all values; put"
-            " a proxy with TLS before the console, and give its address with --public-url"
+            f"listening on {settings.host} would expose the token and all values to the network; "
+            "put a TLS proxy in front of the console, and pass its address with --public-url"
         )
-    # Browsers that are still connected are no error.
+    # Browsers that are still connected at shutdown are not an error.
     logging.getLogger("uvicorn.error").addFilter(
         lambda record: "graceful shutdown" not in record.getMessage()
     )
-    # uvicorn ends well, and then raises the signal anew.
-    with _listen(settings.host, settings.port) as listening, contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_serve(settings, listening, ready, warn))
+    # uvicorn shuts down cleanly and then re-raises the signal.
+    with _listen(settings.host, settings.port) as listener, contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(_serve(settings, listener, ready, warn))
 
 
 def _listen(host: str, port: int) -> socket.socket:
@@ -74,40 +71,40 @@ def _listen(host: str, port: int) -> socket.socket:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise InvalidRequestError(
-                f"port {port} is in use, maybe by another console; choose one with --listen, such"
-                f" as {host}:{port + 1}, or {host}:0 for any that is free"
+                f"port {port} is in use, possibly by another console; choose one with --listen,"
+                f" such as {host}:{port + 1}, or {host}:0 for any free port"
             ) from None
         raise
 
 
 async def _serve(
     settings: Settings,
-    listening: socket.socket,
+    listener: socket.socket,
     ready: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> None:
-    port = listening.getsockname()[1]
+    port = listener.getsockname()[1]
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
     token = secrets.token_urlsafe(24)
-    about = settings.url, settings.namespace, settings.timeout_s
-    async with AsyncStatehouse(*about, credentials=settings.credentials, tracing=False) as client:
+    options = settings.url, settings.namespace, settings.timeout_s
+    async with AsyncStatehouse(*options, credentials=settings.credentials, tracing=False) as client:
         console = Console(
             client=client,
             nodes=Nodes(client),
-            lives={},
+            feeds={},
             now=lambda: datetime.fromtimestamp(time.time_ns() / 1e9, UTC),
             actor=settings.actor,
             read_only=settings.read_only,
             trace_url=settings.trace_url,
         )
-        await console.nodes.ask()
-        await console.nodes.ask()  # now of all members
+        await console.nodes.poll()
+        await console.nodes.poll()  # The first call only discovered the members.
         if not console.nodes.up:
             where = f"{settings.url} " if settings.url else ""
             warn(
-                f"The cluster {where}cannot be asked now: {console.nodes.found[0].problem}. Is"
-                " statehoused running there, and STATEHOUSE_URL right? The console goes on, and its"
-                " pages show themselves once a node answers."
+                f"The cluster {where}is unreachable: {console.nodes.found[0].problem}. Check that"
+                " statehoused is running and that STATEHOUSE_URL is correct. The console keeps"
+                " running, and its pages load once a node responds."
             )
         app = application(console, token, port, settings.public_url)
         config = uvicorn.Config(
@@ -116,13 +113,13 @@ async def _serve(
         address = settings.public_url.rstrip("/") or f"http://{host}:{port}"
         ready(f"{address}/?token={token}")
         server = uvicorn.Server(config)
-        ending = asyncio.create_task(_end_streams(server, console))
-        await server.serve(sockets=[listening])
-        await ending
+        closing = asyncio.create_task(_end_streams(server, console))
+        await server.serve(sockets=[listener])
+        await closing
 
 
 async def _end_streams(server: uvicorn.Server, console: Console) -> None:
     while not server.should_exit:
         await asyncio.sleep(0.1)
-    for live in console.lives.values():
-        live.end()
+    for feed in console.feeds.values():
+        feed.end()

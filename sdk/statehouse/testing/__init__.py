@@ -1,4 +1,8 @@
-"""Starts nodes on this machine for tests that need real ones; a name is loaded when it is used."""
+"""Run real nodes on this machine for tests. Requires the `statehouse-server` package.
+
+`Server` is one temporary node; `LocalCluster` has several nodes and can inject failures. The names
+are imported lazily, because pytest loads this package's plugin at every start.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Starts, stops and breaks a cluster on this machine: one process a node, loopback only.
+"""A multi-node cluster on this machine: one process per node, on loopback only.
 
-It signals only processes it started, and knows the nodes as users do: by their command line and by
-what they answer.
+It signals only processes that it started, and uses only the public command line and client API.
 """
 
 from __future__ import annotations
@@ -13,38 +12,49 @@ import shutil
 import signal
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from statehouse._extras import require_server
 from statehouse._sync.client import Statehouse
 from statehouse.errors import StatehouseError
-from statehouse.testing.node import PROBE_TIMEOUT_S, Node
+from statehouse.testing.node import PROBE_TIMEOUT_S, Node, NodeReport
 from statehouse.testing.processes import ClusterError, free_base_port
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse.testing.node import NodeReport
 
 DEFAULT_NODES: Final = 3
 LAYOUT: Final = "cluster.json"
 LOCK: Final = "starting.lock"
 START_TIMEOUT_S: Final = 120.0
 STOP_TIMEOUT_S: Final = 60.0
-# Nodes that start need the processor more than who waits for them.
-ASK_INTERVAL_S: Final = 0.1
-# A cluster on free ports leaves some behind its own for nodes that join it.
+# Poll slowly: starting nodes need the CPU.
+POLL_INTERVAL_S: Final = 0.1
+# With free ports, this many extra ones are reserved for nodes that join later.
 JOINERS_MAX: Final = 3
 
 
 class LocalCluster:
-    """A cluster on this machine. ``with`` starts it and stops it.
+    """A cluster on this machine whose nodes can be stopped, killed and added.
 
-    data: the folder of its data and logs; it remembers nodes and ports, so the same cluster can
-    start again. Left out: a temporary folder, which ``with`` removes, and nodes that end with this
-    process, even if it is killed. nodes: how many; default 3.
-    base_port: n1 listens there for clients, n2 on the next port, and so on; left out: free ports.
+    As a context manager, it starts the cluster and then stops it.
+
+    Args:
+        data: Directory for data and logs. It records the size and ports, so the same cluster can be
+            started again. By default a temporary directory is used, which the context manager
+            deletes; those nodes also exit when this process does, even if it is killed.
+        nodes: Number of initial members. Defaults to 3.
+        base_port: Client port of n1; n2 uses the next port, and so on. By default, or if 0, free
+            ports are chosen.
+
+    Raises:
+        ClusterError: `data` holds a cluster with another size or base port, or no ports are free.
+
+    Example:
+        ```python
+        with LocalCluster() as cluster, cluster.client() as client:
+            cluster.kill(cluster.leader())
+            client.put("scout", "goal", "water")  # succeeds after the failover
+        ```
     """
 
     def __init__(
@@ -64,7 +74,7 @@ class LocalCluster:
             if known and given and given != known[name]:
                 raise ClusterError(
                     f"the cluster in {self.folder} has {name} {known[name]}, not {given}: "
-                    "leave the option out, wipe that cluster, or choose another folder"
+                    "omit the option, wipe that cluster, or choose another directory"
                 )
         self.size: int = known.get("nodes") or nodes or DEFAULT_NODES
         self.base_port: int = (
@@ -73,39 +83,60 @@ class LocalCluster:
 
     @property
     def nodes(self) -> list[Node]:
-        """The nodes the cluster was made of, and those that were started to join it."""
+        """The initial members, and the nodes that were started to join them."""
         joiners = {int(path.name[1:]) for path in self.folder.glob("n[1-9]*") if path.is_dir()}
         return [self.node(number) for number in sorted(joiners | set(range(1, self.size + 1)))]
 
     @property
     def endpoints(self) -> str:
-        """Every node's client address, as `Statehouse` and STATEHOUSE_URL take them."""
+        """All client addresses, comma-separated, for `Statehouse` or `STATEHOUSE_URL`."""
         return ",".join(node.client_address for node in self.nodes)
 
     def node(self, number: int) -> Node:
-        """The node of this number, from 1."""
+        """Look up a node.
+
+        Args:
+            number: The node's number, starting at 1.
+
+        Returns:
+            The node, whether or not it is running.
+        """
         return Node(number, self.folder / f"n{number}", self.base_port)
 
     def client(self, *, namespace: str | None = None, timeout: float | None = None) -> Statehouse:
-        """A new client of this cluster, to be closed as any other."""
+        """Create a client for this cluster.
+
+        Args:
+            namespace: The client's default namespace.
+            timeout: Timeout for each request in seconds, including retries.
+
+        Returns:
+            A new client, which the caller must close.
+        """
         return Statehouse(self.endpoints, namespace, timeout, credentials="")
 
     def start(self, *, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Starts what does not run; returns when all members serve and the cluster takes writes.
+        """Start all stopped nodes, and wait until every member serves and writes are possible.
 
-        When that cannot be reached, what was started is killed again.
+        Args:
+            timeout_s: Maximum wait in seconds.
+
+        Raises:
+            ClusterError: A port is in use, a node exited, or the timeout passed. The nodes that
+                this call started are killed.
+            ModuleNotFoundError: The `statehouse-server` package is not installed.
         """
         require_server()
         self.folder.mkdir(parents=True, exist_ok=True)
         with (self.folder / LOCK).open("a") as lock:
-            # A second start of the same cluster waits here, and then finds it running.
+            # A concurrent start waits here, and then finds the cluster running.
             fcntl.flock(lock, fcntl.LOCK_EX)
             self._start(timeout_s)
 
     def _start(self, timeout_s: float) -> None:
         stopped = [node for node in self.nodes if node.pid() is None]
         for node in stopped:
-            # Before anything is written: the next attempt may choose other ports.
+            # Check before recording the ports, so that a retry can choose others.
             node.check_ports()
         started: list[Node] = []
         try:
@@ -119,29 +150,57 @@ class LocalCluster:
             raise
 
     def spawn(self, number: int) -> int:
-        """Starts one node's process and returns its pid at once; beyond `size`: one that joins."""
+        """Start one node's process without waiting for it to serve.
+
+        Args:
+            number: The node's number. A node beyond the initial members starts with `--join`.
+
+        Returns:
+            The PID.
+
+        Raises:
+            ClusterError: The node is already running, or one of its ports is in use.
+        """
         node = self.node(number)
         if node.pid() is not None:
-            raise ClusterError(f"{node.name} runs already")
+            raise ClusterError(f"{node.name} is already running")
         self.folder.mkdir(parents=True, exist_ok=True)
         self._layout.write_text(json.dumps({"nodes": self.size, "base_port": self.base_port}))
-        ending = ["--end-with", str(os.getpid())] if self._temporary else []
+        parent_option = ["--end-with", str(os.getpid())] if self._temporary else []
         if number > self.size:
-            return node.start(["--join", *ending])
-        founders = [self.node(each) for each in range(1, self.size + 1)]
-        peers = ",".join(f"{founder.name}={founder.peer_address}" for founder in founders)
-        return node.start(["--peers", peers, *ending])
+            return node.start(["--join", *parent_option])
+        members = [self.node(other) for other in range(1, self.size + 1)]
+        peers = ",".join(f"{member.name}={member.peer_address}" for member in members)
+        return node.start(["--peers", peers, *parent_option])
 
     def join(self, number: int, *, timeout_s: float = START_TIMEOUT_S) -> str:
-        """Starts a node beyond `size` that waits to be added; returns its peer address."""
+        """Start an additional node that waits to be added.
+
+        Args:
+            number: The node's number, greater than the number of initial members.
+            timeout_s: Maximum wait in seconds for the node to respond.
+
+        Returns:
+            Its peer address, for `client.cluster.add_member`.
+
+        Raises:
+            ClusterError: The number is that of an initial member, or the node did not start.
+        """
         if number <= self.size:
             raise ClusterError(f"n{number} is one of the first {self.size} nodes: start it instead")
         self.spawn(number)
-        self.wait(lambda reports: _answers(reports, number), timeout_s=timeout_s, writes=False)
+        self.wait(lambda reports: _responds(reports, number), timeout_s=timeout_s, writes=False)
         return self.node(number).peer_address
 
     def stop(self, *, timeout_s: float = STOP_TIMEOUT_S) -> list[str]:
-        """Asks every node to stop; returns the names of those that had to be killed after all."""
+        """Stop all nodes gracefully, and kill those that do not exit in time.
+
+        Args:
+            timeout_s: Maximum total wait in seconds before killing.
+
+        Returns:
+            The names of the nodes that were killed.
+        """
         for node in self.nodes:
             node.signal(signal.SIGTERM)
         killed = []
@@ -153,27 +212,49 @@ class LocalCluster:
         return killed
 
     def stop_node(self, number: int, *, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Asks one node to stop and waits until it has."""
+        """Stop one node gracefully and wait for it to exit.
+
+        Args:
+            number: The node's number.
+            timeout_s: Maximum wait in seconds.
+
+        Raises:
+            ClusterError: The node did not exit in time.
+        """
         node = self.node(number)
         node.signal(signal.SIGTERM)
         if not node.ends(timeout_s):
             raise ClusterError(f"{node.name} did not stop in {timeout_s:g} s: see {node.log}")
 
     def kill(self, number: int) -> None:
-        """Kills a node as a crash would (SIGKILL); returns when its process is gone."""
+        """Simulate a crash: send SIGKILL to a node and wait for it to exit.
+
+        Args:
+            number: The node's number.
+
+        Raises:
+            ClusterError: The node is not running, or did not exit.
+        """
         node = self.node(number)
         if not node.signal(signal.SIGKILL):
-            raise ClusterError(f"{node.name} does not run: there is nothing to kill")
+            raise ClusterError(f"{node.name} is not running: there is nothing to kill")
         if not node.ends(STOP_TIMEOUT_S):
-            raise ClusterError(f"{node.name} is still there {STOP_TIMEOUT_S:g} s after SIGKILL")
+            raise ClusterError(f"{node.name} is still running {STOP_TIMEOUT_S:g} s after SIGKILL")
 
     def restart(self, number: int, *, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Stops a node if it runs, starts it, and returns when it serves again.
+        """Stop a node if it is running, start it, and wait until it serves.
 
-        Without a running majority nothing can serve: then it returns when the node answers.
+        If too few nodes are running for a quorum, this waits only until the node responds.
+
+        Args:
+            number: The node's number.
+            timeout_s: Maximum wait in seconds for the start.
+
+        Raises:
+            ClusterError: There is no such node, or it did not stop or start in time.
         """
         if number not in [node.number for node in self.nodes]:
-            raise ClusterError(f"there is no n{number} in {self.folder}; `join` makes one")
+            raise ClusterError(f"there is no n{number} in {self.folder}; use `join` to add it")
         self.stop_node(number)
         self.spawn(number)
         running = sum(self.node(other).pid() is not None for other in range(1, self.size + 1))
@@ -181,27 +262,42 @@ class LocalCluster:
 
         def up(reports: list[NodeReport]) -> bool:
             serving = any(report.serving for report in reports if report.node.number == number)
-            return serving if quorate else _answers(reports, number)
+            return serving if quorate else _responds(reports, number)
 
         self.wait(up, timeout_s=timeout_s, writes=quorate)
 
     def wipe(self) -> None:
-        """Kills every node and removes the folder with all its data."""
+        """Kill all nodes and delete the cluster's directory.
+
+        Raises:
+            ClusterError: The directory holds no cluster, or a node survived. Nothing is deleted.
+        """
         if not self.folder.exists():
             return
         if not self._layout.exists():
             raise ClusterError(f"{self.folder} holds no local cluster: nothing was removed")
         running = [node for node in self.nodes if node.signal(signal.SIGKILL)]
         if not all(node.ends(STOP_TIMEOUT_S) for node in running):
-            raise ClusterError(f"a node outlives SIGKILL: {self.folder} was not removed")
+            raise ClusterError(f"a node survived SIGKILL: {self.folder} was not removed")
         shutil.rmtree(self.folder)
 
     def reports(self) -> list[NodeReport]:
-        """Every node as it is now, in order of their numbers."""
+        """Query all nodes.
+
+        Returns:
+            One report per node, ordered by number.
+        """
         return [node.report() for node in self.nodes]
 
     def leader(self, reports: list[NodeReport] | None = None) -> int | None:
-        """The number of the node that leads in the newest term any node knows; None: none does."""
+        """Find the leader.
+
+        Args:
+            reports: Reports to use instead of querying the nodes.
+
+        Returns:
+            The number of the leader with the highest term, or None if there is no leader.
+        """
         leading = [
             (report.status.term, report.node.number)
             for report in reports or self.reports()
@@ -210,7 +306,14 @@ class LocalCluster:
         return max(leading)[1] if leading else None
 
     def takes_writes(self, reports: list[NodeReport] | None = None) -> bool:
-        """Whether a leader is there whose majority answers it; nothing is written to find out."""
+        """Check with a linearizable read that a leader has a quorum. Nothing is written.
+
+        Args:
+            reports: Reports to find the leader in, instead of querying the nodes.
+
+        Returns:
+            Whether the cluster can commit writes.
+        """
         leader = self.leader(reports)
         if leader is None:
             return False
@@ -229,25 +332,31 @@ class LocalCluster:
         timeout_s: float = START_TIMEOUT_S,
         writes: bool = True,
     ) -> None:
-        """Returns when `ready` holds of the reports and, if asked, the cluster takes writes.
+        """Poll the nodes until a condition holds.
 
-        Raises ClusterError at the deadline, or as soon as a node that ran has ended.
+        Args:
+            ready: The condition. Receives one report per node.
+            timeout_s: Maximum wait in seconds.
+            writes: Also wait until the cluster can commit writes.
+
+        Raises:
+            ClusterError: The timeout passed, or a node that was running has exited.
         """
         deadline_s = time.monotonic() + timeout_s
-        ran = [node for node in self.nodes if node.pid() is not None]
+        running = [node for node in self.nodes if node.pid() is not None]
         while True:
             reports = self.reports()
             if ready(reports) and (not writes or self.takes_writes(reports)):
                 return
-            for node in ran:
+            for node in running:
                 if node.pid() is None:
                     raise ClusterError(
-                        f"{node.name} ended; {node.log} says:{node.last_log_lines()}"
+                        f"{node.name} exited; end of {node.log}:{node.last_log_lines()}"
                     )
             if time.monotonic() > deadline_s:
-                now = "; ".join(map(str, reports))
-                raise ClusterError(f"not ready after {timeout_s:g} s: {now}; see {self.folder}")
-            time.sleep(ASK_INTERVAL_S)
+                state = "; ".join(map(str, reports))
+                raise ClusterError(f"not ready after {timeout_s:g} s: {state}; see {self.folder}")
+            time.sleep(POLL_INTERVAL_S)
 
     def __enter__(self) -> Self:
         self.start()
@@ -260,5 +369,5 @@ class LocalCluster:
             self.stop()
 
 
-def _answers(reports: list[NodeReport], number: int) -> bool:
+def _responds(reports: list[NodeReport], number: int) -> bool:
     return any(report.status for report in reports if report.node.number == number)

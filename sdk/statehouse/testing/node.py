@@ -1,4 +1,4 @@
-"""Runs one node of a local cluster as a process of its own."""
+"""One node of a `LocalCluster`, running as a separate process."""
 
 from __future__ import annotations
 
@@ -8,17 +8,14 @@ import os
 import time
 from collections import deque
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from statehouse._sync.client import Statehouse
 from statehouse.errors import StatehouseError
+from statehouse.models.cluster import NodeStatus
 from statehouse.testing import processes
 from statehouse.testing.processes import HOST, PEER_PORT_OFFSET, ClusterError, Process
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse.models.cluster import NodeStatus
 
 PROBE_TIMEOUT_S: Final = 3.0
 POLL_INTERVAL_S: Final = 0.05
@@ -27,7 +24,13 @@ LOG_LINES_SHOWN: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """Where one node keeps its data and listens; `number` counts from 1."""
+    """The files, addresses and process of one node.
+
+    Attributes:
+        number: The node's number, starting at 1.
+        folder: The directory that holds its data and log.
+        base_port: The client port of node 1.
+    """
 
     number: int
     folder: Path
@@ -40,31 +43,35 @@ class Node:
 
     @property
     def client_address(self) -> str:
-        """Where it listens for clients."""
+        """The `host:port` for clients."""
         return f"{HOST}:{self.base_port + self.number - 1}"
 
     @property
     def peer_address(self) -> str:
-        """Where it listens for the other nodes."""
+        """The `host:port` for other nodes."""
         return f"{HOST}:{self.base_port + self.number - 1 + PEER_PORT_OFFSET}"
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The data directory."""
         return self.folder / "data"
 
     @property
     def log(self) -> Path:
-        """The file it logs to."""
+        """The log file."""
         return self.folder / "log"
 
     @property
     def record(self) -> Path:
-        """The file that remembers its process."""
+        """The file that records the node's PID and start time."""
         return self.folder / "process.json"
 
     def pid(self) -> int | None:
-        """The process of this node; None: it does not run."""
+        """Look up the node's process.
+
+        Returns:
+            The PID, or None if the node is not running.
+        """
         try:
             process = Process(**json.loads(self.record.read_text()))
         except FileNotFoundError:
@@ -72,16 +79,30 @@ class Node:
         return process.pid if process.runs(str(self.data)) else None
 
     def check_ports(self) -> None:
-        """Raises ClusterError if another program has one of the node's ports."""
+        """Check that the node's ports are free.
+
+        Raises:
+            ClusterError: Another process is using one of them.
+        """
         for address in (self.client_address, self.peer_address):
             if not processes.is_free(int(address.rpartition(":")[2])):
                 raise ClusterError(
-                    f"{address}, which {self.name} needs, is in use, maybe by a "
-                    "connection that soon ends: try again, or choose another base port (0: free)"
+                    f"{address}, which {self.name} needs, is in use, possibly by a short-lived "
+                    "connection: try again, or choose another base port (0 picks a free one)"
                 )
 
     def start(self, arguments: list[str]) -> int:
-        """Starts the node's process and returns its pid at once."""
+        """Start the node's process without waiting for it to serve.
+
+        Args:
+            arguments: Additional `statehoused` arguments.
+
+        Returns:
+            The PID.
+
+        Raises:
+            ClusterError: One of the node's ports is in use.
+        """
         self.check_ports()
         self.folder.mkdir(parents=True, exist_ok=True)
         command = [*processes.DAEMON, "--name", self.name]
@@ -91,7 +112,14 @@ class Node:
         return process.pid
 
     def signal(self, number: int) -> bool:
-        """Sends a signal; False: the node does not run."""
+        """Send a signal to the node.
+
+        Args:
+            number: The signal, such as `signal.SIGSTOP`.
+
+        Returns:
+            False if the node is not running.
+        """
         pid = self.pid()
         if pid is None:
             return False
@@ -100,7 +128,14 @@ class Node:
         return True
 
     def ends(self, timeout_s: float) -> bool:
-        """Whether the node ends in this time."""
+        """Wait for the node to exit.
+
+        Args:
+            timeout_s: Maximum wait in seconds.
+
+        Returns:
+            False if it is still running after the timeout.
+        """
         deadline_s = time.monotonic() + timeout_s
         while self.pid() is not None:
             if time.monotonic() > deadline_s:
@@ -109,7 +144,11 @@ class Node:
         return True
 
     def report(self) -> NodeReport:
-        """The node's process and its answer, if it runs and gives one."""
+        """Query the node.
+
+        Returns:
+            Its PID if it is running, and its status if it responds.
+        """
         pid = self.pid()
         status = None
         if pid is not None and processes.listens(self.client_address):
@@ -121,7 +160,11 @@ class Node:
         return NodeReport(self, pid, status)
 
     def last_log_lines(self) -> str:
-        """The end of the node's log, for a message."""
+        """Read the end of the log for an error message.
+
+        Returns:
+            The last five lines, each indented and preceded by a newline.
+        """
         with contextlib.suppress(FileNotFoundError), self.log.open(errors="replace") as lines:
             return "".join(f"\n  {line.rstrip()}" for line in deque(lines, LOG_LINES_SHOWN))
         return ""
@@ -129,7 +172,13 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """What a node does now: its process (None: none) and its answer (None: it gives none)."""
+    """The state of a node at one time.
+
+    Attributes:
+        node: The node.
+        pid: Its PID, or None if it is not running.
+        status: Its status, or None if it did not respond.
+    """
 
     node: Node
     pid: int | None
@@ -137,21 +186,21 @@ class NodeReport:
 
     @property
     def serving(self) -> bool:
-        """Whether the node serves and knows a leader, as its health check says."""
+        """Whether the node is serving and has a leader."""
         return bool(self.status and self.status.lifecycle == "serving" and self.status.leader_name)
 
     @property
     def is_up(self) -> bool:
-        """Whether the node serves, or waits to be added."""
+        """Whether the node is serving or waiting to be added."""
         return self.serving or bool(self.status and self.status.role == "joiner")
 
     def __str__(self) -> str:
-        head = f"{self.node.name}  {self.node.client_address}"
+        prefix = f"{self.node.name}  {self.node.client_address}"
         if self.pid is None:
-            return f"{head}  not running"
+            return f"{prefix}  not running"
         status = self.status
         if status is None:
-            return f"{head}  pid {self.pid}  does not answer"
-        doing = "serving" if self.serving else f"{status.lifecycle}, not serving"
+            return f"{prefix}  pid {self.pid}  not responding"
+        state = "serving" if self.serving else f"{status.lifecycle}, not serving"
         progress = f"term {status.term}  commit_ts {status.commit_ts}"
-        return f"{head}  pid {self.pid}  {status.role}  {doing}  {progress}"
+        return f"{prefix}  pid {self.pid}  {status.role}  {state}  {progress}"

@@ -1,4 +1,4 @@
-"""Starts processes that may outlive this one, finds them again, and reserves ports for them."""
+"""Start and track processes that may outlive this one, and reserve ports for them."""
 
 from __future__ import annotations
 
@@ -15,31 +15,30 @@ from typing import Final, Self
 from statehouse.errors import StatehouseError
 
 HOST: Final = "127.0.0.1"
-# -P: a file of the caller's, such as click.py, is not taken for a module of the node. The reserve:
-# machines that run tests often have small disks, and little is written here.
+# -P keeps the caller's files, such as click.py, from shadowing the node's modules. The disk reserve
+# is low because test machines often have small disks.
 DAEMON: Final = (sys.executable, "-P", "-m", "statehouse_server.daemon", "--disk-reserve-mib", "64")
 PEER_PORT_OFFSET: Final = 1000
-PORTS_PER_SHARE: Final = 10
-# Below the range from which the kernel takes the ports of outgoing connections, and so that ports
-# for peers end before 28,771: the node in tests/data/level-5 listens there.
-FREE_PORTS = range(20_000, 27_700, PORTS_PER_SHARE)
+PORTS_PER_BLOCK: Final = 10
+# Below the kernel's ephemeral port range. Peer ports stay below 28,771, which test data uses.
+FREE_PORTS = range(20_000, 27_700, PORTS_PER_BLOCK)
 
 
 class ClusterError(StatehouseError):
-    """The local cluster could not do this; the text says what to do next."""
+    """An operation on a test node or cluster failed. The message says what to do next."""
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process, told from a later one with the same pid by when it started."""
+    """A process, identified by its PID and start time because PIDs are reused."""
 
     pid: int
     started_ticks: int | None
-    """Clock ticks since boot; None: it ended at once."""
+    """Start time in hundredths of a second since boot, or None if it exited immediately."""
 
     @classmethod
     def start(cls, command: list[str], log: Path) -> Self:
-        """Starts the command with its output appended to `log`, and no setting of ours."""
+        """Start a command without `STATEHOUSE_*` variables, appending its output to `log`."""
         with log.open("ab") as output:
             process = subprocess.Popen(
                 command,
@@ -47,81 +46,89 @@ class Process:
                 stdout=output,
                 stderr=output,
                 env=clean_environment(),
-                # Its own session: a Ctrl-C meant for the caller does not reach it.
+                # Keep the caller's Ctrl-C from reaching it.
                 start_new_session=True,
             )
-        # It may outlive this process: nobody shall be warned that it still runs.
+        # It may outlive this process, so suppress Popen's ResourceWarning.
         process.returncode = 0
         return cls(process.pid, _started_ticks(process.pid))
 
     def runs(self, argument: str) -> bool:
-        """Whether it still runs and has this argument."""
+        """Return whether the process is still running with `argument` in its command line."""
         started_ticks = _started_ticks(self.pid)
         if started_ticks is None:
-            # Nobody may ask again, and a child stays until it is waited for.
+            # Reap the zombie now: this may be the last call.
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(self.pid, os.WNOHANG)
         if started_ticks is None or started_ticks != self.started_ticks:
             return False
-        # None yet while the program is being loaded; none any more while the process ends, which
-        # still holds its sockets.
+        # The command line is empty during exec, and during exit while sockets are still open.
         command_line = _command_line(self.pid)
-        return not command_line or argument.encode() in command_line
+        return not command_line or argument in command_line
 
 
 def clean_environment() -> dict[str, str]:
-    """The environment of this process without the settings of Statehouse."""
+    """Return this process's environment without the `STATEHOUSE_*` variables."""
     return {k: v for k, v in os.environ.items() if not k.startswith("STATEHOUSE_")}
 
 
 def _started_ticks(pid: int) -> int | None:
-    """When the process started; None if it is gone."""
+    """Return the start time of a process, or None if it has exited."""
+    import psutil  # installed with the server, which a client-only installation lacks
+
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+        process = psutil.Process(pid)
+        # The main thread can become a zombie while other threads still run.
+        if (
+            process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+            and process.num_threads() <= 1
+        ):
+            return None
+        # Relative to boot, so that it does not change when the system clock is set.
+        return round((process.create_time() - psutil.boot_time()) * 100)
+    except psutil.NoSuchProcess:
         return None
-    # The second field, the program's name, may hold anything: read on after its closing bracket.
-    fields = stat.rpartition(")")[2].split()
-    # A zombie is gone once its last thread is: the first may end before the others.
-    ended = fields[0] in "ZX" and int(fields[17]) <= 1
-    return None if ended else int(fields[19])
 
 
-def _command_line(pid: int) -> bytes:
+def _command_line(pid: int) -> str:
+    import psutil
+
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
-        return b""
+        return " ".join(psutil.Process(pid).cmdline())
+    except psutil.NoSuchProcess:  # including ZombieProcess
+        return ""
 
 
 def free_base_port(nodes: int) -> int:
-    """The first of `nodes` free client ports in a row, whose peer ports are free too.
+    """Return the first of `nodes` consecutive free client ports whose peer ports are also free.
 
-    They are reserved until this process ends, for a node that starts later has no port yet.
+    The ports stay reserved until this process exits, because nodes may bind them much later.
     """
     for base in random.Random().sample(FREE_PORTS, len(FREE_PORTS)):
         ports = [base + k + offset for k in range(nodes) for offset in (0, PEER_PORT_OFFSET)]
-        shares = sorted({port - port % PORTS_PER_SHARE for port in ports})
-        # Probing a port takes it for a moment, so nobody probes what may be a node's.
-        if all(map(_reserve, shares)) and all(map(is_free, ports)):
+        blocks = sorted({port - port % PORTS_PER_BLOCK for port in ports})
+        # Probing binds the port briefly, so reserve first: it may belong to another test's node.
+        if all(map(_reserve, blocks)) and all(map(is_free, ports)):
             return base
-    raise ClusterError(f"found no free ports in a row for {nodes} nodes: choose a base port")
+    raise ClusterError(f"no free ports for {nodes} nodes in a row: choose a base port")
 
 
-def _reserve(share: int) -> bool:
-    # A name in Linux's abstract namespace: one process has it, and no file is left of it.
+def _reserve(block: int) -> bool:
+    if sys.platform != "linux":
+        return True  # No abstract sockets here, so rely on probing alone.
+    # Only one process can bind an abstract socket name, and it leaves no file behind.
     with socket.socket(socket.AF_UNIX) as name:
         try:
-            name.bind(f"\0statehouse ports from {share}")
+            name.bind(f"\0statehouse ports from {block}")
         except OSError:
             return False
-        # Left open: it ends with this process.
+        # Leave the socket open until this process exits.
         name.detach()
         return True
 
 
 def is_free(port: int) -> bool:
-    """Whether nobody listens on this port of the loopback."""
+    """Return whether a loopback port can be bound."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -132,7 +139,7 @@ def is_free(port: int) -> bool:
 
 
 def listens(address: str) -> bool:
-    """Whether somebody listens at host:port; much cheaper to find out than by a call."""
+    """Return whether `host:port` accepts connections. Much cheaper than a failing RPC."""
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host, int(port)), 1.0).close()

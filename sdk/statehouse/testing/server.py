@@ -1,4 +1,4 @@
-"""Runs one node for the tests of a program, on a port of the kernel's choice."""
+"""A single temporary node for tests."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ import subprocess
 import tempfile
 import time
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, Self
+from typing import IO, TYPE_CHECKING, Final, Self
 
 from statehouse._extras import require_server
 from statehouse.testing.processes import DAEMON, HOST, ClusterError, clean_environment
 
 if TYPE_CHECKING:
-    from typing import IO
-
     from statehouse._sync.client import Statehouse
+
 
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 20.0
@@ -25,18 +24,31 @@ LOG_BYTES_SHOWN: Final = 1000
 
 
 class Server:
-    """One node for tests. ``with`` starts it with no data, and stops and forgets it.
+    """A single empty node on a free loopback port.
 
-    It ends with this process, even if that is killed.
+    As a context manager, it starts the node, then stops it and deletes its data. The node also
+    exits when this process does, even if this process is killed.
+
+    Example:
+        ```python
+        with Server() as server, server.client() as client:
+            client.put("scout", "goal", "water")
+        ```
     """
 
     url: str
-    """Its address, as `Statehouse` and STATEHOUSE_URL take it; known once it has started."""
+    """The node's `host:port`, for `Statehouse` or `STATEHOUSE_URL`. Set by `start`."""
 
     def start(self) -> None:
-        """Returns when the node serves. Raises ClusterError, with the end of its log, if not."""
+        """Start the node and wait until it is serving.
+
+        Raises:
+            ClusterError: The node exited or did not start within 60 seconds. The message includes
+                the end of its log.
+            ModuleNotFoundError: The `statehouse-server` package is not installed.
+        """
         require_server()
-        # A file without a name: nobody has to remove it.
+        # An unnamed file needs no cleanup.
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(
                 [*DAEMON, "--use-memory", "--listen", f"{HOST}:0", "--end-with", str(os.getpid())],
@@ -44,11 +56,11 @@ class Server:
                 stdout=log,
                 stderr=log,
                 env=clean_environment(),
-                # A Ctrl-C is for the tests, which may still need the node to end well.
+                # Keep Ctrl-C from reaching the node: test teardown may still need it.
                 start_new_session=True,
             )
             try:
-                # Load the client while the node starts: it is needed next.
+                # Overlap the client's slow import with the node's startup.
                 import_module("statehouse._sync.client")
                 self.url = self._address(log)
             except BaseException:
@@ -56,7 +68,7 @@ class Server:
                 raise
 
     def stop(self) -> None:
-        """Ends the node and removes its data; does nothing if it has ended."""
+        """Stop the node and delete its data. Does nothing if it has already exited."""
         self._process.terminate()
         try:
             self._process.wait(STOP_TIMEOUT_S)
@@ -65,23 +77,31 @@ class Server:
             self._process.wait()
 
     def client(self, *, namespace: str | None = None, timeout: float | None = None) -> Statehouse:
-        """A new client of this node, to be closed as any other."""
+        """Create a client for this node.
+
+        Args:
+            namespace: The client's default namespace.
+            timeout: Timeout for each request in seconds, including retries.
+
+        Returns:
+            A new client, which the caller must close.
+        """
         from statehouse._sync.client import Statehouse
 
         return Statehouse(self.url, namespace, timeout, credentials="")
 
     def _address(self, log: IO[bytes]) -> str:
-        """Where the node listens, once its log says that it leads."""
+        """Wait until the log shows that the node is the leader, and return its address."""
         deadline_s = time.monotonic() + START_TIMEOUT_S
         while True:
-            has_ended = self._process.poll() is not None
+            exited = self._process.poll() is not None
             text = os.pread(log.fileno(), 1 << 20, 0).decode(errors="replace")
-            listens = re.search(r"^.* Node started .*listen=(\S+)", text, re.MULTILINE)
-            if listens and "Leader changed leader=" in text:
-                return listens[1]
-            if has_ended or time.monotonic() > deadline_s:
-                what = "ended" if has_ended else f"does not serve after {START_TIMEOUT_S:g} s"
-                raise ClusterError(f"the node {what}; it says:\n{text[-LOG_BYTES_SHOWN:].strip()}")
+            started = re.search(r"^.* Node started .*listen=(\S+)", text, re.MULTILINE)
+            if started and "Leader changed leader=" in text:
+                return started[1]
+            if exited or time.monotonic() > deadline_s:
+                state = "exited" if exited else f"is not serving after {START_TIMEOUT_S:g} s"
+                raise ClusterError(f"the node {state}; log:\n{text[-LOG_BYTES_SHOWN:].strip()}")
             time.sleep(POLL_INTERVAL_S)
 
     def __enter__(self) -> Self:

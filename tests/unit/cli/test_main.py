@@ -259,7 +259,8 @@ def test_output_has_no_color_without_a_terminal(ctl):
 def test_stored_control_characters_are_escaped(ctl):
     """JSON output is escaped too, and still decodes to the same value."""
     evil = "\x1b[2J \x9b2J \u202egnp.exe \u2066x \x7f"
-    ctl("put", "a", f"k{evil}", json.dumps({"v": evil}), "--reason", evil)
+    key = "k\u202e\u2066"  # The server rejects control characters in keys.
+    assert ctl("put", "a", key, json.dumps({evil: evil}), "--reason", evil).code == 0
     ctl("put", "a", "plain", json.dumps(evil, ensure_ascii=False))
     for command in (
         *("keys a", "replay a", "replay a --verbose", "tail a", "inspect a"),

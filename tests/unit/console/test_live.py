@@ -2,15 +2,15 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from statehouse.console.live import Live, moved_since
+from statehouse.console.live import ChangeFeed, moved_since
 
 from statehouse import Operation, ReplayEvent, StatehouseError
 
-WELL = "3 of 3 nodes, n1 leads", True
+HEALTHY = "3 of 3 nodes, leader n1", True
 
 
 class Cluster:
-    """Commits to agents a and b in turns; the stream breaks once."""
+    """Replays commits that alternate between agents a and b. The first stream fails halfway."""
 
     def __init__(self, commits=1000):
         self.commits, self.starts = commits, []
@@ -23,52 +23,52 @@ class Cluster:
         for commit_ts in range(start, self.commits + 1):
             yield ReplayEvent("t", commit_ts, [Operation("k", 1, 1, agent_id="ab"[commit_ts % 2])])
             if len(self.starts) == 1 and commit_ts == self.commits // 2:
-                raise StatehouseError("the node went away")
+                raise StatehouseError("connection lost")
             if limit and commit_ts == start + limit - 1:
                 return
         if limit is None:
             await asyncio.Event().wait()
 
 
-async def heard(cluster, commits, monkeypatch):
-    """The messages until all commits were told, and the live stream."""
+async def collect(cluster, commits, monkeypatch):
+    """Read messages until all commits are counted. Return them, the counts and the feed."""
     monkeypatch.setattr("statehouse.console.live.RETRY_S", 0.01)
-    live, sums, messages = Live(cluster, "default"), {}, []
-    stream = live.messages(lambda: WELL)
+    live, counts, messages = ChangeFeed(cluster, "default"), {}, []
+    stream = live.messages(lambda: HEALTHY)
     async for message in stream:
         messages.append(message)
         if message.startswith("data: "):
             for agent, count in json.loads(message.removeprefix("data: ")).items():
-                sums[agent] = sums.get(agent, 0) + count
-        if sum(sums.values()) == commits:
+                counts[agent] = counts.get(agent, 0) + count
+        if sum(counts.values()) == commits:
             break
     await stream.aclose()
-    return messages, sums, live
+    return messages, counts, live
 
 
-def test_a_thousand_commits_are_a_few_messages_and_none_is_missed(monkeypatch):
+def test_commits_are_coalesced_and_none_is_missed(monkeypatch):
     cluster = Cluster()
-    messages, sums, live = asyncio.run(heard(cluster, 1000, monkeypatch))
-    assert sums == {"a": 500, "b": 500}
+    messages, counts, live = asyncio.run(collect(cluster, 1000, monkeypatch))
+    assert counts == {"a": 500, "b": 500}
     assert cluster.starts == [1, 501]
-    assert messages[1] == f"event: health\ndata: {json.dumps(WELL)}\n\n"
+    assert messages[1] == f"event: health\ndata: {json.dumps(HEALTHY)}\n\n"
     assert len(messages) <= 5
     assert live._reading is None
 
 
 def test_streams_end_when_the_console_does():
     async def listen():
-        live = Live(Cluster(0), "default")
-        stream = live.messages(lambda: WELL)
+        live = ChangeFeed(Cluster(0), "default")
+        stream = live.messages(lambda: HEALTHY)
         messages = [await anext(stream), await anext(stream)]
         asyncio.get_running_loop().call_later(0.01, live.end)
         async with asyncio.timeout(30):
             return [*messages, *[message async for message in stream]]
 
-    assert [one.partition(":")[0] for one in asyncio.run(listen())][:2] == ["retry", "event"]
+    assert [text.partition(":")[0] for text in asyncio.run(listen())][:2] == ["retry", "event"]
 
 
-def test_what_moved_before_anybody_listened_is_told(monkeypatch):
+def test_moved_since_counts_commits_before_the_stream_started(monkeypatch):
     cluster = Cluster(6)
     cluster.starts.append(0)  # this stream does not break
     assert asyncio.run(moved_since(cluster, "default", 3)) == {"a": 2, "b": 1}
@@ -76,12 +76,12 @@ def test_what_moved_before_anybody_listened_is_told(monkeypatch):
     assert asyncio.run(moved_since(cluster, "default", 3)) == {"*": 1}
 
 
-def test_a_listener_hears_from_when_on_it_is_told_of_everything():
+def test_empty_message_signals_that_the_watch_has_started():
     async def listen():
-        live = Live(Cluster(0), "default")
-        first = live.messages(lambda: WELL)
-        begun = [await anext(first) for _ in range(3)]
-        second = live.messages(lambda: WELL)
-        return begun[-1], [await anext(second) for _ in range(3)][-1]
+        live = ChangeFeed(Cluster(0), "default")
+        first = live.messages(lambda: HEALTHY)
+        received = [await anext(first) for _ in range(3)]
+        second = live.messages(lambda: HEALTHY)
+        return received[-1], [await anext(second) for _ in range(3)][-1]
 
     assert asyncio.run(listen()) == ("data: {}\n\n", "data: {}\n\n")

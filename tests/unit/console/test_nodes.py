@@ -24,26 +24,26 @@ class Cluster:
         return SimpleNamespace(name=address, address=address, members=members, **state)
 
 
-def asked(cluster, times=2):
+def polled(cluster, times=2):
     nodes = Nodes(cluster)
     for _ in range(times):
-        asyncio.run(nodes.ask())
+        asyncio.run(nodes.poll())
     return nodes
 
 
-def test_one_node_names_all():
-    nodes = asked(Cluster())
-    assert (nodes.health, nodes.is_well) == ("3 of 3 nodes, n1 leads", True)
-    assert nodes.has_majority
+def test_members_are_discovered_from_one_node():
+    nodes = polled(Cluster())
+    assert (nodes.health, nodes.is_healthy) == ("3 of 3 nodes, leader n1", True)
+    assert nodes.has_quorum
 
 
 def test_dead_nodes_are_counted_and_stay_on_the_list():
     cluster = Cluster()
-    nodes = asked(cluster)
+    nodes = polled(cluster)
     cluster.dead |= {"n1", "n2"}
-    asyncio.run(nodes.ask())
-    assert (nodes.health, nodes.is_well) == ("1 of 3 nodes, nobody leads: reading only", False)
-    assert not nodes.has_majority
+    asyncio.run(nodes.poll())
+    assert (nodes.health, nodes.is_healthy) == ("1 of 3 nodes, no leader: read-only", False)
+    assert not nodes.has_quorum
     assert [node.problem for node in nodes.found] == [
         "no connection to n1",
         "no connection to n2",
@@ -51,12 +51,12 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
     ]
 
 
-def test_without_any_node_it_says_so():
-    nodes = asked(Cluster("n1", "n2", "n3"))
-    assert (nodes.health, nodes.is_well) == ("no node answers", False)
+def test_no_reachable_node():
+    nodes = polled(Cluster("n1", "n2", "n3"))
+    assert (nodes.health, nodes.is_healthy) == ("no node is reachable", False)
 
 
 def test_a_node_that_responds_but_has_no_leader_is_not_healthy():
     cluster = Cluster()
     cluster.partitioned.add("n2")
-    assert not asked(cluster).is_well
+    assert not polled(cluster).is_healthy

@@ -1,1 +1,1 @@
-"""Answers one address each: from the arguments in it to a page."""
+"""The console's pages, one module each."""

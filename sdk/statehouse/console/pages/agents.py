@@ -1,19 +1,17 @@
-"""Lists agents by their last commit, with what each did and how active it was."""
+"""The start page: agents ordered by their last commit, with recent activity."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from starlette.responses import Response
 
 from statehouse import PermissionDeniedError, RecentAgent, RecentAgents
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from statehouse.console.queries import Source
-    from statehouse.console.request_context import Visit
+from statehouse.console.queries import NamespaceView
+from statehouse.console.request_context import RequestContext
 
 ROWS: Final = 40
 HOURS: Final = 12
@@ -22,58 +20,58 @@ COLUMNS: Final = 72
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """An agent or a folder, and the (column, count) of its activity in the last hours."""
+    """An agent or a group of agents, with (column, count) bars of its recent activity."""
 
-    one: RecentAgent
+    agent: RecentAgent
     name: str
-    """Of the agent; that of the only one, if a folder has but one."""
+    """The name of the agent or group. A group with one agent shows that agent."""
     events: int
     bars: list[tuple[int, int]]
 
     @property
     def is_folder(self) -> bool:
-        """Whether it stands for several agents."""
-        return self.one.agents > 1
+        """Whether the row stands for several agents."""
+        return self.agent.agents > 1
 
 
-async def show(visit: Visit) -> Response:
-    """The first page."""
-    source = await visit.source()
-    prefix = visit.text("prefix")
-    found = await _recent(visit, source, prefix)
-    rows = await asyncio.gather(*(_row(source, visit, one) for one in found.agents))
-    namespaces = await visit.console.client.list_namespaces(stale=True)
-    return visit.page(
+async def show(context: RequestContext) -> Response:
+    """Render one page of agents."""
+    view = await context.view()
+    prefix = context.text("prefix")
+    page = await _recent(context, view, prefix)
+    rows = await asyncio.gather(*(_row(view, context, agent) for agent in page.agents))
+    namespaces = await context.console.client.list_namespaces(stale=True)
+    return context.page(
         "agents.html",
         hours=HOURS,
         columns=COLUMNS,
         namespaces=namespaces,
-        next=found.next,
+        next=page.next,
         prefix=prefix,
         rows=rows,
     )
 
 
-async def _recent(visit: Visit, source: Source, prefix: str) -> RecentAgents:
+async def _recent(context: RequestContext, view: NamespaceView, prefix: str) -> RecentAgents:
     try:
-        return await visit.console.client.recent_agents(
+        return await context.console.client.recent_agents(
             prefix,
             delimiter="/",
-            before=visit.number("before"),
+            before=context.number("before"),
             limit=ROWS,
-            namespace=visit.namespace,
+            namespace=context.namespace,
             stale=True,
         )
     except PermissionDeniedError:
-        latest = [RecentAgent(event.agent_id, event) for event in await source.latest(prefix)]
+        latest = [RecentAgent(event.agent_id, event) for event in await view.latest(prefix)]
         return RecentAgents(tuple(latest[:ROWS]), None)
 
 
-async def _row(source: Source, visit: Visit, one: RecentAgent) -> Row:
-    if one.agents > 1:
-        return Row(one, one.agent_id, 0, [])
-    name = one.last.operations[0].agent_id if one.agents else one.agent_id
-    since = visit.now - timedelta(hours=HOURS)
-    activity = await source.activity(name, start_ts=since, end_ts=visit.now, columns=COLUMNS)
+async def _row(view: NamespaceView, context: RequestContext, agent: RecentAgent) -> Row:
+    if agent.agents > 1:
+        return Row(agent, agent.agent_id, 0, [])
+    name = agent.last.operations[0].agent_id if agent.agents else agent.agent_id
+    since = context.now - timedelta(hours=HOURS)
+    activity = await view.activity(name, start_ts=since, end_ts=context.now, columns=COLUMNS)
     bars = [(column, count) for column, count in enumerate(activity.counts) if count]
-    return Row(one, name, activity.events, bars)
+    return Row(agent, name, activity.events, bars)

@@ -1,39 +1,33 @@
-"""Shows the nodes, and has one of them check its record."""
+"""The cluster page: node status and verification."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
-from starlette.responses import StreamingResponse
+from starlette.responses import Response, StreamingResponse
 
 from statehouse import StatehouseError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from starlette.responses import Response
-
-    from statehouse.console.request_context import Visit
+from statehouse.console.request_context import RequestContext
 
 
-async def show(visit: Visit) -> Response:
-    """A card for each node."""
-    commits = [status.commit_ts for status in visit.console.nodes.up]
-    return visit.page("cluster.html", head=max(commits, default=0))
+async def show(context: RequestContext) -> Response:
+    """Render a card for each node."""
+    commits = [status.commit_ts for status in context.console.nodes.up]
+    return context.page("cluster.html", head=max(commits, default=0))
 
 
-async def verify(visit: Visit) -> Response:
-    """Tells line by line how far the node at `address` has come."""
-    address = visit.text("address")
+async def verify(context: RequestContext) -> Response:
+    """Verify the node at `address`, streaming its progress as text."""
+    address = context.text("address")
 
     async def progress() -> AsyncIterator[str]:
-        yield f"{address} checks its history against the stored hashes.\n"
+        yield f"Verifying the history of {address} against the stored hashes.\n"
         try:
-            async for step in visit.console.client.verify(address=address):
+            async for step in context.console.client.verify(address=address):
                 if step.finished and step.ok:
-                    yield f"All {step.events:,} commits agree.\n"
+                    yield f"All {step.events:,} commits verified.\n"
                 elif step.finished:
-                    yield f"Commit {step.bad_commit_ts} does not agree: {step.fault}\n"
+                    yield f"Commit {step.bad_commit_ts} is corrupt: {step.fault}\n"
                 else:
                     yield f"{step.events:,} commits checked\n"
         except StatehouseError as error:

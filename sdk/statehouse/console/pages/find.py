@@ -1,37 +1,31 @@
-"""Leads from what somebody typed to the page that is meant."""
+"""The search box: redirect to the page that matches a query."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-from starlette.responses import RedirectResponse
+from starlette.responses import RedirectResponse, Response
 
 from statehouse import PermissionDeniedError
-from statehouse.console.request_context import number_in
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from statehouse.console.request_context import Visit
+from statehouse.console.request_context import RequestContext, number_in
 
 
-async def show(visit: Visit) -> Response:
-    """A commit by its number, a run, an agent, or all agents with a prefix."""
-    return RedirectResponse(await _address(visit, visit.text("q").strip()), 303)
+async def show(context: RequestContext) -> Response:
+    """Redirect to a commit, a run or an agent, or else to the agents with that prefix."""
+    return RedirectResponse(await _address(context, context.text("q").strip()), 303)
 
 
-async def _address(visit: Visit, sought: str) -> str:
-    if not sought:
-        return visit.link("")
-    source = await visit.source()
+async def _address(context: RequestContext, query: str) -> str:
+    if not query:
+        return context.link("")
+    view = await context.view()
 
-    at = number_in(sought) or 0
-    if 0 < at <= source.head and (found := await source.first(start_ts=at, end_ts=at)):
-        return visit.link("agent", id=found.operations[0].agent_id, at=at)
-    if await source.first(run_id=sought):
-        return visit.link("run", run=sought)
+    at = number_in(query) or 0
+    if 0 < at <= view.head and (event := await view.first(start_ts=at, end_ts=at)):
+        return context.link("agent", id=event.operations[0].agent_id, at=at)
+    if await view.first(run_id=query):
+        return context.link("run", run=query)
     with suppress(PermissionDeniedError):
-        if await source.events(sought, limit=1, preview_bytes=0):
-            return visit.link("agent", id=sought)
-    return visit.link("", prefix=sought)
+        if await view.events(query, limit=1, preview_bytes=0):
+            return context.link("agent", id=query)
+    return context.link("", prefix=query)

@@ -1,26 +1,25 @@
-"""Lists removed agents, whose history is still stored."""
+"""The list of removed agents, whose history is still stored."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from starlette.responses import Response
+from starlette.responses import Response
 
-    from statehouse.console.request_context import Visit
+from statehouse.console.request_context import RequestContext
 
 ROWS: Final = 100
 
 
-async def show(visit: Visit) -> Response:
-    """One page of the removed agents that the user may read, by name."""
-    prefix = visit.text("prefix")
-    names = await visit.console.client.list_agents(
-        namespace=visit.namespace,
+async def show(context: RequestContext) -> Response:
+    """Render one page of the removed agents that the user may read, ordered by name."""
+    prefix = context.text("prefix")
+    names = await context.console.client.list_agents(
+        namespace=context.namespace,
         prefix=prefix,
-        after=visit.text("after"),
+        after=context.text("after"),
         limit=ROWS + 1,
         removed=True,
         stale=True,
     )
-    return visit.page("removed.html", names=names[:ROWS], more=len(names) > ROWS, prefix=prefix)
+    return context.page("removed.html", names=names[:ROWS], more=len(names) > ROWS, prefix=prefix)

@@ -1,70 +1,67 @@
-"""Shows the same decision over time: what each commit had read, and what came of it.
+"""The similar decisions page: a table of comparable commits with their inputs and outcomes.
 
-What an input was is told once, then only what changed. A change that comes with nearly every row,
-as that of a tally, tells nothing; a rare one may be the cause, and is marked.
+An input is shown in full once, and then only as changes. An input that changes in most rows, like
+a counter, is uninformative; one that changes rarely may explain an outcome, and is highlighted.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import NotFoundError, json_diff
-from statehouse.console.queries import folder_of
+from starlette.responses import Response
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from starlette.responses import Response
-
-    from statehouse import FieldChange, Operation, ReplayEvent
-    from statehouse.console.queries import Input
-    from statehouse.console.request_context import Visit
+from statehouse import FieldChange, NotFoundError, Operation, ReplayEvent, json_diff
+from statehouse.console.queries import Input, folder_of
+from statehouse.console.request_context import RequestContext
 
 ROWS: Final = 14
 EVENTS_SEARCHED: Final = 100
 COLUMNS_MAX: Final = 8
 MARKS_PASSED: Final = 10
-"""Labels and forks are commits, too, but decide nothing."""
+"""How many label and fork commits to skip while looking for a commit that wrote a key."""
 
 
-async def show(visit: Visit) -> Response:
-    """The commits like the one at `at`, up to it."""
-    agent_id, source = visit.text("id"), await visit.source()
-    at = min(visit.number("at") or source.head, source.head)
-    latest = await source.events(agent_id, end_ts=at, last=MARKS_PASSED)
+async def show(context: RequestContext) -> Response:
+    """Render the commits up to `at` that resemble the commit at `at`."""
+    agent_id, view = context.text("id"), await context.view()
+    at = min(context.number("at") or view.head, view.head)
+    latest = await view.events(agent_id, end_ts=at, last=MARKS_PASSED)
     latest = [event for event in latest if _written(event)]
     if not latest:
         raise NotFoundError(
-            f"no commit around there wrote a key of {agent_id}; choose one that did"
+            f"no commit near this one wrote a key of {agent_id}; choose one that did"
         )
     first = _written(latest[-1])[0]
-    name = visit.text("key") or folder_of(first.key) or first.key
-    events = await source.events(
+    name = context.text("key") or folder_of(first.key) or first.key
+    events = await view.events(
         agent_id, end_ts=at, last=EVENTS_SEARCHED, prefix=name, with_reads=True
     )
-    alike = [
+    similar = [
         (event, outcomes[0])
         for event in events
         if event.metadata.actor == latest[-1].metadata.actor
-        and (outcomes := [one for one in _written(event) if _is_in(one.key, name)])
+        and (
+            outcomes := [operation for operation in _written(event) if _is_in(operation.key, name)]
+        )
     ][-ROWS:]
-    inputs = await asyncio.gather(*(source.inputs(event) for event, _ in alike))
-    table = rows([(*pair, found) for pair, found in zip(alike, inputs, strict=True)])
-    return visit.page(
-        "alike.html",
+    inputs = await asyncio.gather(*(view.inputs(event) for event, _ in similar))
+    table = rows([(*pair, reads) for pair, reads in zip(similar, inputs, strict=True)])
+    return context.page(
+        "similar.html",
         agent_id=agent_id,
         at=at,
         columns=columns(table)[:COLUMNS_MAX],
         name=name,
-        older=alike[0][0].commit_ts - 1 if len(alike) == ROWS else None,
+        older=similar[0][0].commit_ts - 1 if len(similar) == ROWS else None,
         rows=table[::-1],
     )
 
 
 def _written(event: ReplayEvent) -> list[Operation]:
-    return [one for one in event.operations if one.mark is None]
+    return [operation for operation in event.operations if operation.mark is None]
 
 
 def _is_in(key: str, name: str) -> bool:
@@ -73,42 +70,42 @@ def _is_in(key: str, name: str) -> bool:
 
 @dataclass(slots=True)
 class Cell:
-    """One input of one commit, or None: it had not read such a key."""
+    """One input of one commit. `input` is None if the commit read no such key."""
 
     input: Input | None = None
     more: int = 0
-    """Keys of the same folder that it had read, too."""
+    """How many other keys with the same prefix the commit read."""
     changes: tuple[FieldChange, ...] | None = None
-    """Since the row before; None: there it was another key, or none."""
+    """Changes since the previous row, or None if that row read another key or none."""
     is_marked: bool = False
 
     @property
     def value(self) -> Any:
-        """What was read."""
+        """The value that was read."""
         return self.input.value if self.input else None
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One commit: what came of it, and its inputs by column."""
+    """One commit, with its outcome and its inputs by column."""
 
     event: ReplayEvent
     outcome: Operation
     cells: dict[str, Cell]
 
 
-def rows(found: Sequence[tuple[ReplayEvent, Operation, Sequence[Input]]]) -> list[Row]:
-    """The commits in the given order, the oldest first."""
+def rows(commits: Sequence[tuple[ReplayEvent, Operation, Sequence[Input]]]) -> list[Row]:
+    """Build the table from commits given oldest first."""
     table: list[Row] = []
     latest: dict[str, Cell] = {}
-    for event, outcome, inputs in found:
+    for event, outcome, inputs in commits:
         cells: dict[str, Cell] = {}
-        for one in inputs:
-            name = folder_of(one.read.key) or one.read.key
+        for read_input in inputs:
+            name = folder_of(read_input.read.key) or read_input.read.key
             if name in cells:
                 cells[name].more += 1
             else:
-                cells[name] = Cell(one, changes=_changes(latest.get(name), one))
+                cells[name] = Cell(read_input, changes=_changes(latest.get(name), read_input))
         latest |= cells
         table.append(Row(event, outcome, cells))
     for name in columns(table):
@@ -131,6 +128,6 @@ def _changes(before: Cell | None, now: Input) -> tuple[FieldChange, ...] | None:
 
 
 def columns(table: Sequence[Row]) -> list[str]:
-    """The names of all inputs; those that most commits had come first."""
+    """Return the names of all inputs, most frequent first."""
     names = [name for row in table for name in row.cells]
     return sorted(dict.fromkeys(names), key=lambda name: -names.count(name))

@@ -1,12 +1,12 @@
-// What a page does beyond its links: drag, step by keys, follow, keep times fresh. Every page works
-// without it. Parts of a page (`data-part`) are replaced by their contents, so listeners stay.
+// Progressive enhancement: dragging, keyboard navigation, live updates and local times. Every page
+// works without it. Only the contents of a `data-part` element are replaced, so listeners survive.
 const main = document.querySelector("main");
 const part = (name, within = document) => within.querySelector(`[data-part="${name}"]`);
-const timeline = part("timeline"), moment = part("moment"), agent = main?.dataset.agent;
-const shown = () => moment.querySelector(".event");
+const timeline = part("timeline"), selection = part("selection"), agent = main?.dataset.agent;
+const shown = () => selection.querySelector(".event");
 
-// -- Asking: one request at a time, and of those asked for meanwhile, the last. Aborted requests
-// would cost the server as much, and a long drag would show nothing until its end.
+// -- Fetching: element request at a time, then only the latest of those queued. Aborting requests would
+// not save server work, and a long drag would show nothing until it ended.
 function lastOnly(ask) {
   let waiting = null, busy = false;
   return async (...given) => {
@@ -29,21 +29,21 @@ async function read(address) {
   return new DOMParser().parseFromString(await answer.text(), "text/html");
 }
 
-// What stands in place of a moment that cannot be had.
+// Shown instead of a commit that failed to load.
 function excuse(error) {
-  const page = document.implementation.createHTMLDocument(), told = page.createElement("p");
-  told.className = "error";
-  told.textContent = `This moment cannot be shown now: ${error.message}`;
-  page.body.append(told);
+  const page = document.implementation.createHTMLDocument(), notice = page.createElement("p");
+  notice.className = "error";
+  notice.textContent = `This commit cannot be shown now: ${error.message}`;
+  page.body.append(notice);
   return page;
 }
 
-// The focus stays on what is called the same in the new contents: links by what they do or lead to.
-const called = (one) => one.rel || one.dataset.open || (one.matches(".button, .more") ? one.textContent : one.getAttribute("href") ?? one.getAttribute("role"));
+// Identifies an element across content swaps, to restore focus: links by their action or target.
+const called = (element) => element.rel || element.dataset.open || (element.matches(".button, .more") ? element.textContent : element.getAttribute("href") ?? element.getAttribute("role"));
 function fill(place, nodes) {
   const focused = place.contains(document.activeElement) && called(document.activeElement);
   place.replaceChildren(...nodes);
-  if (focused) [...place.querySelectorAll("a, button, [tabindex]")].find((one) => called(one) === focused)?.focus({ preventScroll: true });
+  if (focused) [...place.querySelectorAll("a, button, [tabindex]")].find((element) => called(element) === focused)?.focus({ preventScroll: true });
   freshen(place);
 }
 
@@ -54,14 +54,14 @@ function replace(name, from) {
   fill(old, now.childNodes);
 }
 
-// -- One moment in place of another.
-const ahead = new Map();  // addresses of the next and the previous moment, and their pages
+// -- Changing the selected commit.
+const ahead = new Map();  // prefetched pages of the next and previous commit, by URL
 const show = lastOnly(async (address, { push = true } = {}) => {
-  clearTimeout(resting);  // or a slow moment would count as rest, and a drag would wait for the log
+  clearTimeout(resting);  // otherwise a slow response would start loading the log during a drag
   const { search: query, searchParams } = new URL(address, location);
-  const page = await ahead.get(query) ?? await read(`/moment${query}`).catch(excuse);
+  const page = await ahead.get(query) ?? await read(`/selection${query}`).catch(excuse);
   ahead.clear();
-  fill(moment, page.body.childNodes);
+  fill(selection, page.body.childNodes);
   if (push) {
     history.replaceState(null, "", `/agent${query}`);
     document.querySelector(".follow").ariaCurrent = `${!searchParams.has("at")}`;
@@ -70,7 +70,7 @@ const show = lastOnly(async (address, { push = true } = {}) => {
   rest();
 });
 
-// When the hand rests: the log around this moment, and the moments beside it.
+// When the pointer rests, load the log around the selection and prefetch its neighbors.
 let resting;
 function rest() {
   clearTimeout(resting);
@@ -80,14 +80,14 @@ function rest() {
       for (const name of ["log", "calls"]) replace(name, page);
       mark();
     }
-    for (const link of moment.querySelectorAll("[rel][href]")) {
+    for (const link of selection.querySelectorAll("[rel][href]")) {
       const { search } = new URL(link.href);
-      ahead.set(search, read(`/moment${search}`).catch(() => null));
+      ahead.set(search, read(`/selection${search}`).catch(() => null));
     }
   }, 150);
 }
 
-// -- The time line: a bar is a column and the last commit in it.
+// -- The timeline. Each bar is a column and the last commit in it.
 const bars = () => timeline.dataset.bars.trim().split(" ").map((bar) => bar.split(",").map(Number));
 
 function mark() {
@@ -99,7 +99,7 @@ function mark() {
   if (bar) point(bar[0]);
   slider.ariaValueNow = number;
   slider.ariaValueText = `commit ${number} of ${events}`;
-  // The log is one stop for the tab key; arrows move in it.
+  // The log is a single tab stop; the arrow keys move within it.
   const log = part("log"), inside = log.contains(document.activeElement);
   for (const item of log.querySelectorAll("li:not(.pause)")) {
     const here = item.firstElementChild.dataset.at === at;
@@ -146,7 +146,7 @@ if (timeline) {
     const address = new URL(link.href.baseVal ?? link.href, location), { searchParams } = address;
     if (address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".whole")) return;
     event.preventDefault();
-    // To open a folder is no step into the past.
+    // Expanding a key group does not change the selected commit.
     if (link.dataset.open && document.querySelector(".follow").ariaCurrent === "true") searchParams.delete("at");
     for (const name of ["from", "to"]) if (timeline.dataset[name] > 0) searchParams.set(name, timeline.dataset[name]);
     show(address);
@@ -155,7 +155,7 @@ if (timeline) {
   rest();
 }
 
-// The wheel, + and - zoom in around the pointer or the moment, and out by the way they came.
+// The wheel, + and - zoom in around the pointer or the selection, and back out the same way.
 const zooms = [];
 const zoom = lastOnly(async (from, to) => {
   const address = new URL(location.href), { searchParams } = address;
@@ -180,7 +180,7 @@ function zoomIn(x) {
 let scrolled = 0;
 document.addEventListener("scroll", () => { scrolled = Date.now(); }, { capture: true, passive: true });
 timeline?.addEventListener("wheel", (event) => {
-  // Who scrolls the page and comes by does not mean to zoom.
+  // Do not zoom when the pointer only passes over the timeline while the page scrolls.
   if (event.ctrlKey || !event.deltaY || Date.now() - scrolled < 400) return;
   event.preventDefault();
   if (event.deltaY > 0) zoomOut();
@@ -191,24 +191,24 @@ document.addEventListener("keydown", (event) => {
   if (event.target.closest("input, textarea, select, dialog") || event.metaKey || event.ctrlKey || event.altKey) return;
   const inLog = part("log")?.contains(event.target) && { ArrowDown: "prev", ArrowUp: "next" }[event.key];
   const step = inLog || { ArrowLeft: "prev", ArrowRight: "next", h: "prev", l: "next", H: "prev", L: "next" }[event.key];
-  if (step && moment) {
+  if (step && selection) {
     event.preventDefault();
     if (event.shiftKey) stepRun(step === "next");
-    else moment.querySelector(`[rel=${step}][href]`)?.click();
+    else selection.querySelector(`[rel=${step}][href]`)?.click();
   }
   if (timeline && "+=".includes(event.key)) zoomIn(timeline.querySelector(".cursor path").getBoundingClientRect().x);
   if (timeline && event.key === "-") zoomOut();
   if (event.key === "/") { event.preventDefault(); document.querySelector(".find input").focus(); }
 });
 
-// To the nearest commit of another run; the log has the newest first.
+// Jumps to the nearest commit of another run. The log is sorted newest first.
 function stepRun(forward) {
   const items = [...part("log").querySelectorAll("li:not(.pause)")], here = items.findIndex((item) => item.matches(".here"));
   const way = forward ? items.slice(0, here).reverse() : items.slice(here + 1);
   (way.find((item) => item.dataset.run !== items[here]?.dataset.run) ?? way.at(-1))?.firstElementChild.click();
 }
 
-// -- Forms open over the page that they are about; without a script they are pages.
+// -- Forms open as dialogs. Without JavaScript they are separate pages.
 document.addEventListener("click", async (event) => {
   const link = event.target.closest("a[data-dialog]");
   if (!link || event.metaKey || event.ctrlKey || event.shiftKey) return;
@@ -228,21 +228,21 @@ document.addEventListener("click", async (event) => {
   dialog.showModal();
 });
 
-// -- The board: its address is all there is, and the last one is remembered here.
+// -- The board is defined by its URL; the last element is kept in local storage.
 const board = "board" in (main?.dataset ?? {});
 if (board && location.search) localStorage.setItem("board", location.search);
 if (board && !location.search) localStorage.removeItem("board");
 const pins = localStorage.getItem("board") ?? "";
 for (const link of document.querySelectorAll('.top a[href^="/board"]')) if (pins && !board) link.search = pins;
 document.querySelector("[data-pin]")?.addEventListener("click", (event) => {
-  const link = event.currentTarget, all = new URLSearchParams(pins), one = new URLSearchParams(link.search);
-  const keys = all.getAll("key"), known = all.getAll("agent").some((name, place) => name === one.get("agent") && keys[place] === one.get("key"));
-  if (!known) for (const [name, value] of one) all.append(name, value);
+  const link = event.currentTarget, all = new URLSearchParams(pins), element = new URLSearchParams(link.search);
+  const keys = all.getAll("key"), known = all.getAll("agent").some((name, place) => name === element.get("agent") && keys[place] === element.get("key"));
+  if (!known) for (const [name, value] of element) all.append(name, value);
   link.search = all;
 });
 
-// -- Live: one stream for all tabs, as a browser opens six connections to a host at most. The tab
-// that holds the lock passes on what it hears; another takes over when it is closed.
+// -- Live updates. All tabs share element stream, because browsers allow only six connections per host.
+// The tab that holds the lock relays the messages; another takes over when it closes.
 const space = document.body.dataset.ns, heard = new BroadcastChannel(`live ${space}`);
 const hear = ({ type, data }) => (type === "health" ? tellHealth : moved)(JSON.parse(data));
 const alone = (work) => navigator.locks ? navigator.locks.request(`live ${space}`, work) : work();
@@ -257,7 +257,7 @@ alone(() => new Promise(() => {
 heard.onmessage = ({ data }) => hear(data);
 
 function tellHealth([text, well]) {
-  part("health").classList.toggle("ill", !well);
+  part("health").classList.toggle("unhealthy", !well);
   part("health").querySelector("span").textContent = text;
 }
 
@@ -265,7 +265,7 @@ const title = document.title, live = main?.dataset.live;
 const follows = live === "*" ? () => true : ((names) => (name) => names.includes(name))(JSON.parse(live ?? "[]"));
 let unseen = 0, names = new Set(), calm = true;
 
-// A commit may come when the page was read and nobody listened yet.
+// A commit may arrive after the page was rendered but before the stream started.
 async function catchUp() {
   const { ns, head } = document.body.dataset;
   if (!live || !+head) return;
@@ -284,51 +284,51 @@ function moved(commits) {
   if (unseen) refresh();
 }
 document.addEventListener("visibilitychange", () => { if (unseen) refresh(); });
-// Asks for the page anew; to reload could send a form twice.
+// Fetches the page again. A reload could submit a form twice.
 if (main?.dataset.retry) setTimeout(() => location.replace(location.href), +main.dataset.retry);
 if (main?.dataset.every) setInterval(() => { if (!document.hidden) reload().catch(() => null); }, +main.dataset.every);
 
 async function reload() {
   const asked = location.href, page = await read(asked);
-  if (location.href !== asked) return;  // somebody has stepped on meanwhile
+  if (location.href !== asked) return;  // the user has navigated in the meantime
   document.body.dataset.head = page.body.dataset.head;
-  if (agent && !moment && part("moment", page)) location.reload();
-  for (const name of ["rows", "timeline", "log", "moment", "value", "versions", "cards", "lanes", "calls"]) replace(name, page);
-  if (moment) mark();
+  if (agent && !selection && part("selection", page)) location.reload();
+  for (const name of ["rows", "timeline", "log", "selection", "value", "versions", "cards", "lanes", "calls"]) replace(name, page);
+  if (selection) mark();
 }
 
-// At most once a second, and only what is looked at. A list stands still while the hand is on it.
+// At most once a second, and only while visible. A list is not refreshed under the pointer.
 async function refresh() {
   if (document.hidden) { document.title = `(${unseen}) ${title}`; return; }
-  if (moment && document.querySelector(".follow").ariaCurrent !== "true") {
+  if (selection && document.querySelector(".follow").ariaCurrent !== "true") {
     part("unseen").textContent = `, ${unseen} new`;
     return;
   }
   if (!calm) return;
   calm = false;
   if (!part("rows")?.matches(":hover")) {
-    const told = names;
+    const notice = names;
     [unseen, names, document.title] = [0, new Set(), title];
     await reload().catch(() => { unseen += 1; });
-    for (const row of document.querySelectorAll("tr[data-agent]")) row.classList.toggle("moved", told.has(row.dataset.agent));
+    for (const row of document.querySelectorAll("tr[data-agent]")) row.classList.toggle("moved", notice.has(row.dataset.agent));
   }
   setTimeout(() => { calm = true; if (unseen) refresh(); }, 1000);
 }
 
-// -- Times, in the reader's own zone.
+// -- Times, in the browser's time zone.
 const span = (s) => s < 60 ? `${Math.floor(s)} s` : s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`;
 const hours = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 function freshen(within) {
   const now = new Date();
-  for (const one of within.querySelectorAll("time")) {
-    const then = new Date(one.dateTime);
+  for (const element of within.querySelectorAll("time")) {
+    const then = new Date(element.dateTime);
     const clock = then.toDateString() === now.toDateString() ? { ...hours, second: "2-digit" } : { ...hours, day: "numeric", month: "short" };
-    const text = one.dataset.as === "ago" ? `${span(Math.max(0, now - then) / 1000)} ago` : then.toLocaleString("en-GB", clock).replace(",", "");
-    if (one.textContent !== text) one.textContent = text;
+    const text = element.dataset.as === "ago" ? `${span(Math.max(0, now - then) / 1000)} ago` : then.toLocaleString("en-GB", clock).replace(",", "");
+    if (element.textContent !== text) element.textContent = text;
   }
-  for (const one of within.querySelectorAll("text[data-us]")) {
-    const seconds = one.textContent.length > 5 ? { second: "2-digit" } : {};
-    one.textContent = new Date(one.dataset.us).toLocaleTimeString("en-GB", { ...hours, ...seconds });
+  for (const element of within.querySelectorAll("text[data-us]")) {
+    const seconds = element.textContent.length > 5 ? { second: "2-digit" } : {};
+    element.textContent = new Date(element.dataset.us).toLocaleTimeString("en-GB", { ...hours, ...seconds });
   }
 }
 freshen(document);

@@ -1,4 +1,4 @@
-"""What a person types is written as it was meant, or not at all."""
+"""Validation of the write form."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from statehouse import InvalidRequestError
 
 
 @pytest.mark.parametrize("text", ["", "{", "NaN", '{"limit": 1, "limit": 2}'])
-def test_a_value_that_would_not_be_what_was_typed_is_refused(text):
-    visit = SimpleNamespace(text=str)
-    with pytest.raises(InvalidRequestError, match="the value is no JSON"):
-        asyncio.run(CHANGES["write"].run(visit, {"value": text, "version": "1"}, {}))
+def test_invalid_or_ambiguous_json_is_rejected(text):
+    context = SimpleNamespace(text=str)
+    with pytest.raises(InvalidRequestError, match="not valid JSON"):
+        asyncio.run(CHANGES["write"].run(context, {"value": text, "version": "1"}, {}))

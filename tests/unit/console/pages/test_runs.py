@@ -6,20 +6,20 @@ from statehouse.console.pages.runs import Axis, _call
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 
 
-def test_a_recorded_call_has_its_place_in_time():
+def test_call_is_positioned_on_the_axis():
     call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": 1500, "name": "gpt-5"}, 1)
     axis = Axis(NOON - timedelta(seconds=1.5), NOON + timedelta(seconds=1.5))
-    assert [axis.percent(one) for one in (call.asked_at, call.answered_at)] == ["50.00%", "100.00%"]
+    assert [axis.percent(at) for at in (call.asked_at, call.answered_at)] == ["50.00%", "100.00%"]
 
 
 @pytest.mark.parametrize("latency", [None, "long", -1, 1e300, float("nan"), True])
-def test_a_latency_that_none_can_be_is_none(latency):
+def test_invalid_latency_is_ignored(latency):
     call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": latency}, 1)
     assert call.answered_at - NOON <= timedelta(milliseconds=1)
 
 
 @pytest.mark.parametrize(
-    "facts",
+    "info",
     [
         None,
         [],
@@ -30,9 +30,9 @@ def test_a_latency_that_none_can_be_is_none(latency):
         {"asked_at": "9999-12-31T23:59:59+00:00", "latency_ms": 2000},
     ],
 )
-def test_what_the_recorder_did_not_write_is_no_call(facts):
-    assert _call("a", "k", facts, 1) is None
+def test_invalid_record_is_not_a_call(info):
+    assert _call("a", "k", info, 1) is None
 
 
-def test_a_run_of_one_moment_has_an_axis():
+def test_axis_of_zero_length():
     assert Axis(NOON, NOON).percent(NOON) == "0.00%"

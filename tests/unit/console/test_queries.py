@@ -3,7 +3,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from statehouse.console.queries import open_source
+from statehouse.console.queries import open_view
 from statehouse_server.core import limits
 from statehouse_server.node import retention
 
@@ -11,7 +11,7 @@ from statehouse import AsyncStatehouse
 from tests.helpers.served_node import rule, run, serving
 
 
-def test_an_input_that_is_no_longer_kept_hides_no_other(tmp_path, monkeypatch):
+def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_LOOK_S", 0.01)
     monkeypatch.setattr(retention, "_REST_AFTER_JUMP_S", 0.0)
     ahead_us = 0
@@ -38,9 +38,9 @@ def test_an_input_that_is_no_longer_kept_hides_no_other(tmp_path, monkeypatch):
                 await asyncio.sleep(0.01)
                 with node.node.applied() as view:
                     swept = view.sweep
-            source = await open_source(client, "ns")
-            moment = await source.moment("planner", plan.commit_ts)
-            time_read, goal_read = await source.inputs(moment.event)
+            namespace_view = await open_view(client, "ns")
+            selection = await namespace_view.selection("planner", plan.commit_ts)
+            time_read, goal_read = await namespace_view.inputs(selection.event)
             assert time_read.read.version == 1
             assert time_read.made is None
             assert goal_read.value == "water"

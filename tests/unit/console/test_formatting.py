@@ -6,20 +6,20 @@ from statehouse.console import formatting
 from statehouse import ABSENT, Metadata, Operation, Preview, ReplayEvent
 
 
-def test_a_value_becomes_one_line_with_quiet_names():
-    told = formatting.line({"limit": 100, "open": True, "tags": ["a", None], "more": {"x": 1.5}})
-    assert told.striptags() == '{limit: 100, open: true, tags: ["a", null], more: {x: 1.5}}'
-    assert "<i>limit: </i>100" in told
+def test_value_is_one_line_with_styled_field_names():
+    text = formatting.line({"limit": 100, "open": True, "tags": ["a", None], "more": {"x": 1.5}})
+    assert text.striptags() == '{limit: 100, open: true, tags: ["a", null], more: {x: 1.5}}'
+    assert "<i>limit: </i>100" in text
 
 
-def test_nothing_in_a_value_becomes_markup():
+def test_values_are_escaped():
     hostile = "<script>alert(1)</script></pre>"
     for value in (hostile, {hostile: hostile}, [hostile], Preview(hostile, 9999)):
         assert "<script" not in formatting.line(value)
         assert "</pre" not in formatting.line(value)
 
 
-def test_a_long_value_is_cut():
+def test_long_value_is_truncated():
     assert len(formatting.line("x" * 1_000_000, 50)) < 60
     assert len(formatting.line(list(range(100_000)), 50)) < 70
     deep: list = []
@@ -28,11 +28,11 @@ def test_a_long_value_is_cut():
     assert formatting.line(deep, 20) == "[" * 20 + "…"
 
 
-def test_a_cut_is_told_once():
+def test_truncation_adds_one_ellipsis():
     assert formatting.line({"said": "x" * 500, "and": "more"}).count("…") == 1
 
 
-def test_bytes_and_nothing_are_told_in_words():
+def test_bytes_and_absent_values_are_described():
     assert formatting.line(b"\0" * 700_000).striptags() == "700 kB of bytes"
     assert formatting.line(Preview(b"\0", 1_500_000)).striptags() == "1.5 MB of bytes"
     assert formatting.line(ABSENT).striptags() == "nothing"
@@ -40,21 +40,21 @@ def test_bytes_and_nothing_are_told_in_words():
 
 
 @pytest.mark.parametrize(
-    ("seconds", "told"),
+    ("seconds", "text"),
     [(0.02, "20 ms"), (45, "45 s"), (119, "1 min"), (7300, "2 h"), (200_000, "2 d"), (-5, "0 ms")],
 )
-def test_spans_are_short(seconds, told):
-    assert formatting.span(seconds) == told
+def test_spans_are_short(seconds, text):
+    assert formatting.span(seconds) == text
 
 
-def test_a_time_of_another_day_names_the_day():
+def test_time_on_another_day_includes_the_date():
     now = datetime(2026, 3, 2, 12, 0, tzinfo=UTC)
     assert ">11:59:00</time>" in formatting.clock(now - timedelta(minutes=1), now)
     assert ">1 Mar 12:00</time>" in formatting.clock(now - timedelta(days=1), now)
     assert ">3 h ago</time>" in formatting.ago(now - timedelta(hours=3), now)
 
 
-def test_a_commit_without_a_reason_says_what_it_did():
+def test_headline_falls_back_to_the_operations():
     writes = [Operation("plan", 1, 1), Operation("step", 2, 1)]
     assert formatting.headline(ReplayEvent("t", 1, writes)) == "wrote plan and 1 more"
     assert (
@@ -66,13 +66,13 @@ def test_a_commit_without_a_reason_says_what_it_did():
     )
 
 
-def test_only_a_trace_id_gets_into_the_address_of_a_trace():
+def test_trace_id_is_validated():
     trace_id = "0af7651916cd43dd8448eb211c80319c"
     assert formatting.trace_id(f"00-{trace_id}-b7ad6b7169203331-01") == trace_id
     assert formatting.trace_id("00-../../evil-b7ad6b7169203331-01") == ""
 
 
-def test_marks_that_turn_or_hide_text_are_spelt_out_but_lead_on():
+def test_invisible_characters_are_escaped_in_text_but_not_in_links():
     page = '<a href="/?id=a\u202eb">limit\u202e0001</a> a\u200bb \u05e9\u05dc\u05d5\u05dd'
-    told = '<a href="/?id=a\u202eb">limit\\u202e0001</a> a\\u200bb \u05e9\u05dc\u05d5\u05dd'
-    assert formatting.visible(page) == told
+    text = '<a href="/?id=a\u202eb">limit\\u202e0001</a> a\\u200bb \u05e9\u05dc\u05d5\u05dd'
+    assert formatting.visible(page) == text

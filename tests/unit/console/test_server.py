@@ -1,0 +1,44 @@
+"""The console refuses to start with an unusable or unsafe address."""
+
+from __future__ import annotations
+
+import pytest
+from statehouse.console.server import Settings, run
+
+from statehouse import InvalidRequestError
+
+SETTINGS = {
+    "host": "127.0.0.1",
+    "port": 0,
+    "read_only": False,
+    "trace_url": "",
+    "actor": "grace",
+    "url": None,
+    "credentials": None,
+    "namespace": "default",
+    "timeout_s": 1.0,
+}
+
+
+@pytest.mark.parametrize("url", ["console.example", "ftp://a.example", "https://a.example/path"])
+def test_invalid_public_url_is_rejected(url):
+    with pytest.raises(InvalidRequestError, match="use https://HOST without a path"):
+        run(Settings(**SETTINGS, public_url=url), print, print)
+
+
+def test_non_loopback_address_requires_a_public_url():
+    with pytest.raises(InvalidRequestError, match="put a TLS proxy"):
+        run(Settings(**SETTINGS | {"host": "0.0.0.0"}, public_url=""), print, print)
+
+
+def test_unreachable_cluster_is_only_a_warning():
+    warnings = []
+
+    def ready(address):
+        raise InterruptedError(address)
+
+    with pytest.raises(InterruptedError, match="http://127"):
+        run(Settings(**SETTINGS | {"url": "127.0.0.1:1"}, public_url=""), ready, warnings.append)
+    (warning,) = warnings
+    assert "127.0.0.1:1 is unreachable" in warning
+    assert "statehoused is running" in warning
