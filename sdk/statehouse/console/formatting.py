@@ -166,7 +166,7 @@ def _time(timestamp: datetime, style: str, label: str) -> Markup:
 
 def hue(name: str) -> str:
     """Return the CSS class of an actor's color, which is derived from its name."""
-    return f"h{sum(name.encode()) % HUES}" if name else "nobody"
+    return f"h{sum(name.encode()) % HUES}" if name else "anonymous"
 
 
 def headline(event: ReplayEvent) -> str:

@@ -26,7 +26,7 @@ class Nodes:
 
     def __init__(self, client: AsyncStatehouse) -> None:
         self._client = client
-        self.found: tuple[Node, ...] = ()
+        self.members: tuple[Node, ...] = ()
 
     async def watch(self) -> None:
         """Poll until cancelled."""
@@ -36,10 +36,10 @@ class Nodes:
 
     async def poll(self) -> None:
         """Poll each member once, or any node while the members are unknown."""
-        addresses = [node.address for node in self.found if node.address]
+        addresses = [node.address for node in self.members if node.address]
         for status in self.up:
             addresses = [member.client_address for member in status.members] or addresses
-        self.found = tuple(await asyncio.gather(*map(self._poll_node, addresses or [""])))
+        self.members = tuple(await asyncio.gather(*map(self._poll_node, addresses or [""])))
 
     async def _poll_node(self, address: str) -> Node:
         try:
@@ -54,7 +54,7 @@ class Nodes:
     @property
     def up(self) -> list[NodeStatus]:
         """The statuses of the nodes that responded."""
-        return [node.status for node in self.found if node.status is not None]
+        return [node.status for node in self.members if node.status is not None]
 
     @property
     def leader(self) -> str:
@@ -66,13 +66,13 @@ class Nodes:
         """A short summary of the cluster's health."""
         if not self.up:
             return "no node is reachable"
-        up = f"{len(self.up)} of {len(self.found)} nodes"
+        up = f"{len(self.up)} of {len(self.members)} nodes"
         return f"{up}, leader {self.leader}" if self.leader else f"{up}, no leader: read-only"
 
     @property
     def has_quorum(self) -> bool:
         """Whether a majority of the nodes responded."""
-        return 2 * len(self.up) > len(self.found)
+        return 2 * len(self.up) > len(self.members)
 
     @property
     def is_healthy(self) -> bool:
@@ -83,4 +83,4 @@ class Nodes:
             for status in self.up
             if status.lifecycle == "serving" and status.leader_name == leader
         ]
-        return bool(leader) and len(following) == len(self.found)
+        return bool(leader) and len(following) == len(self.members)

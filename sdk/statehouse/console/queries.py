@@ -62,7 +62,7 @@ class Input:
     """
 
     read: Read
-    made: ReplayEvent | None
+    writer: ReplayEvent | None
     operation: Operation | None
 
     @property

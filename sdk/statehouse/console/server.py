@@ -102,7 +102,7 @@ async def _serve(
         if not console.nodes.up:
             where = f"{settings.url} " if settings.url else ""
             warn(
-                f"The cluster {where}is unreachable: {console.nodes.found[0].problem}. Check that"
+                f"The cluster {where}is unreachable: {console.nodes.members[0].problem}. Check that"
                 " statehoused is running and that STATEHOUSE_URL is correct. The console keeps"
                 " running, and its pages load once a node responds."
             )

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse import Activity
-
-if TYPE_CHECKING:
-    from statehouse.console.pages.runs import Call
-
 
 COLUMNS: Final = 240
 IDLE_COLUMNS: Final = 20
@@ -90,13 +86,6 @@ class Timeline:
                 free[kind] = column + len(text) * CHARACTER_COLUMNS
             flags.append(Flag(kind, flag.names, flag.at, text if fits else ""))
         return flags
-
-    def columns_of(self, calls: Iterable[Call]) -> dict[int, list[Call]]:
-        """Group recorded calls by the column of their commit, from left to right."""
-        by_column: dict[int, list[Call]] = {}
-        for call in sorted(calls, key=lambda call: call.commit_ts):
-            by_column.setdefault(self.column(call.commit_ts), []).append(call)
-        return by_column
 
     def percent(self, column: float) -> str:
         """Convert a column to a percentage of the width."""

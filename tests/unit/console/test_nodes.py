@@ -12,8 +12,9 @@ class Cluster:
     def __init__(self, *dead, leader="n1"):
         self.dead, self._leader = set(dead), leader
         self.partitioned = set()
+        self.cluster = self  # This object also stands in for `client.cluster`.
 
-    async def cluster_status(self, address):
+    async def status(self, address):
         address = address or "n3"
         if address in self.dead:
             raise StatehouseError(f"no connection to {address}")
@@ -44,7 +45,7 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
     asyncio.run(nodes.poll())
     assert (nodes.health, nodes.is_healthy) == ("1 of 3 nodes, no leader: read-only", False)
     assert not nodes.has_quorum
-    assert [node.problem for node in nodes.found] == [
+    assert [node.problem for node in nodes.members] == [
         "no connection to n1",
         "no connection to n2",
         "",

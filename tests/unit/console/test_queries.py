@@ -42,7 +42,7 @@ def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
             selection = await namespace_view.selection("planner", plan.commit_ts)
             time_read, goal_read = await namespace_view.inputs(selection.event)
             assert time_read.read.version == 1
-            assert time_read.made is None
+            assert time_read.writer is None
             assert goal_read.value == "water"
 
     run(scenario)

@@ -9,9 +9,10 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import Label, Lineage, PointOutOfRangeError, ReplayEvent
-from statehouse.console.pages.runs import calls_of_event, calls_of_log, recorded_run
+from statehouse.console.pages.runs import Call, calls_of_event, calls_of_log, recorded_run
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
+from statehouse.console.timeline import Timeline
 
 PAUSE: Final = timedelta(minutes=5)
 """The shortest idle period that the log shows."""
@@ -33,7 +34,7 @@ async def show(context: RequestContext) -> Response:
     calls = await calls_of_log(view, agent_id, log)
     return context.page(
         "agent.html",
-        calls=timeline.columns_of([call for call in calls if first <= call.commit_ts <= last]),
+        calls=_by_column(timeline, [call for call in calls if first <= call.commit_ts <= last]),
         follows=at is None,
         lineage=lineage,
         marks=[mark for mark in _marks(labels, lineage) if first <= mark[2] <= last],
@@ -73,6 +74,14 @@ async def _selection(
         "opened": opened,
         "run": run,
     }
+
+
+def _by_column(timeline: Timeline, calls: list[Call]) -> dict[int, list[Call]]:
+    """Group recorded calls by the timeline column of their commit, from left to right."""
+    columns: dict[int, list[Call]] = {}
+    for call in sorted(calls, key=lambda call: call.commit_ts):
+        columns.setdefault(timeline.column(call.commit_ts), []).append(call)
+    return columns
 
 
 def _marks(labels: list[Label], lineage: Lineage) -> list[tuple[str, str, int]]:

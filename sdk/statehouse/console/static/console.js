@@ -24,9 +24,9 @@ function lastOnly(ask) {
 }
 
 async function read(address) {
-  const answer = await fetch(address);
-  if (!answer.ok) throw new Error(`${answer.status} ${address}`);
-  return new DOMParser().parseFromString(await answer.text(), "text/html");
+  const response = await fetch(address);
+  if (!response.ok) throw new Error(`${response.status} ${address}`);
+  return new DOMParser().parseFromString(await response.text(), "text/html");
 }
 
 // Shown instead of a commit that failed to load.
@@ -39,12 +39,12 @@ function excuse(error) {
 }
 
 // Identifies an element across content swaps, to restore focus: links by their action or target.
-const called = (element) => element.rel || element.dataset.open || (element.matches(".button, .more") ? element.textContent : element.getAttribute("href") ?? element.getAttribute("role"));
-function fill(place, nodes) {
-  const focused = place.contains(document.activeElement) && called(document.activeElement);
-  place.replaceChildren(...nodes);
-  if (focused) [...place.querySelectorAll("a, button, [tabindex]")].find((element) => called(element) === focused)?.focus({ preventScroll: true });
-  freshen(place);
+const focusKey = (element) => element.rel || element.dataset.open || (element.matches(".button, .more") ? element.textContent : element.getAttribute("href") ?? element.getAttribute("role"));
+function fill(container, nodes) {
+  const focused = container.contains(document.activeElement) && focusKey(document.activeElement);
+  container.replaceChildren(...nodes);
+  if (focused) [...container.querySelectorAll("a, button, [tabindex]")].find((element) => focusKey(element) === focused)?.focus({ preventScroll: true });
+  updateTimes(container);
 }
 
 function replace(name, from) {
@@ -123,10 +123,10 @@ const point = (column) => timeline.querySelector(".cursor").setAttribute("x", `$
 function drag(event) {
   const { left, width } = timeline.getBoundingClientRect(), all = bars();
   const column = (event.clientX - left) / width * timeline.dataset.columns;
-  const [found, at] = all.reduce((best, bar) => Math.abs(bar[0] - column) < Math.abs(best[0] - column) ? bar : best);
-  if (found === drag.column) return;
-  drag.column = found;
-  point(found);
+  const [nearest, at] = all.reduce((best, bar) => Math.abs(bar[0] - column) < Math.abs(best[0] - column) ? bar : best);
+  if (nearest === drag.column) return;
+  drag.column = nearest;
+  point(nearest);
   const address = new URL(location.href);
   address.searchParams.set("at", at);
   show(address);
@@ -236,7 +236,7 @@ const pins = localStorage.getItem("board") ?? "";
 for (const link of document.querySelectorAll('.top a[href^="/board"]')) if (pins && !board) link.search = pins;
 document.querySelector("[data-pin]")?.addEventListener("click", (event) => {
   const link = event.currentTarget, all = new URLSearchParams(pins), element = new URLSearchParams(link.search);
-  const keys = all.getAll("key"), known = all.getAll("agent").some((name, place) => name === element.get("agent") && keys[place] === element.get("key"));
+  const keys = all.getAll("key"), known = all.getAll("agent").some((name, index) => name === element.get("agent") && keys[index] === element.get("key"));
   if (!known) for (const [name, value] of element) all.append(name, value);
   link.search = all;
 });
@@ -244,17 +244,17 @@ document.querySelector("[data-pin]")?.addEventListener("click", (event) => {
 // -- Live updates. All tabs share element stream, because browsers allow only six connections per host.
 // The tab that holds the lock relays the messages; another takes over when it closes.
 const space = document.body.dataset.ns, heard = new BroadcastChannel(`live ${space}`);
-const hear = ({ type, data }) => (type === "health" ? tellHealth : moved)(JSON.parse(data));
+const onMessage = ({ type, data }) => (type === "health" ? tellHealth : moved)(JSON.parse(data));
 const alone = (work) => navigator.locks ? navigator.locks.request(`live ${space}`, work) : work();
 alone(() => new Promise(() => {
   const stream = new EventSource(`/events?ns=${encodeURIComponent(space)}`);
   for (const type of ["message", "health"]) stream.addEventListener(type, ({ data }) => {
     heard.postMessage({ type, data });
-    hear({ type, data });
+    onMessage({ type, data });
   });
-  stream.addEventListener("error", () => hear({ type: "health", data: '["The console does not answer", false]' }));
+  stream.addEventListener("error", () => onMessage({ type: "health", data: '["The console is unreachable", false]' }));
 }));
-heard.onmessage = ({ data }) => hear(data);
+heard.onmessage = ({ data }) => onMessage(data);
 
 function tellHealth([text, well]) {
   part("health").classList.toggle("unhealthy", !well);
@@ -318,7 +318,7 @@ async function refresh() {
 // -- Times, in the browser's time zone.
 const span = (s) => s < 60 ? `${Math.floor(s)} s` : s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`;
 const hours = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
-function freshen(within) {
+function updateTimes(within) {
   const now = new Date();
   for (const element of within.querySelectorAll("time")) {
     const then = new Date(element.dateTime);
@@ -331,5 +331,5 @@ function freshen(within) {
     element.textContent = new Date(element.dataset.us).toLocaleTimeString("en-GB", { ...hours, ...seconds });
   }
 }
-freshen(document);
-setInterval(() => freshen(document), 5000);
+updateTimes(document);
+setInterval(() => updateTimes(document), 5000);
