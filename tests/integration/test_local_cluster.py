@@ -179,7 +179,7 @@ def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
         )
         for ticks in (started, started - 1):
             node.record.write_text(json.dumps({"pid": unrelated.pid, "started_ticks": ticks}))
-            with pytest.raises(ClusterError, match="does not run"):
+            with pytest.raises(ClusterError, match="is not running"):
                 cluster.kill(1)
             assert cluster.stop() == []
         assert unrelated.poll() is None
