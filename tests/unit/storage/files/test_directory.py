@@ -73,7 +73,7 @@ def test_a_database_moved_in_but_not_switched_to_is_removed(used, path, tmp_path
 
 def test_missing_current_json_is_rejected(used, path):
     (path / "current.json").unlink()
-    with pytest.raises(StoreOpenError, match=r"current\.json, is missing"):
+    with pytest.raises(StoreOpenError, match=r"current\.json is missing"):
         StoreDirectory(path)
 
 

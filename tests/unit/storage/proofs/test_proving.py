@@ -146,7 +146,7 @@ def test_truncated_agent_history_is_detected_by_a_client_that_saw_it(store):
     ]
     store.rows.write([(Table.LATEST, LATEST, latest(3, 3))], gone)
     assert read(store)["k"] == b"3"
-    assert "not indexed among the agent's commits" in fault(store, known=known)[1]
+    assert "not listed among the agent's commits" in fault(store, known=known)[1]
 
 
 @pytest.mark.parametrize("is_proven", [False, True])
