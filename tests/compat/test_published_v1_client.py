@@ -1,7 +1,7 @@
-"""The published v1 Python client works unchanged against any node, the leader or a follower.
+"""The published v1 Python client works unchanged against a leader and a follower.
 
-The client is installed from the package index into an environment of its own, since its import name
-is ours too, and driven by v1_client_driver.py.
+The client has the same import name as ours, so it is installed from the package index into its own
+environment and driven by v1_client_driver.py.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ CLIENT = "statehouse==0.1.1"
 INSTALL_TIMEOUT_S = 240
 DRIVE_TIMEOUT_S = 240
 
-# The first test installs the client, and has all checks made.
+# The first test installs the client and runs all checks.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 def install(folder: Path) -> Path:
-    """The interpreter of an environment that holds the client; made once, shared by all runs."""
+    """The interpreter of an environment with the client; created once and shared by all runs."""
     python = folder / "venv" / "bin" / "python"
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
@@ -94,14 +94,14 @@ def test_the_published_client(outcomes, role, name):
     assert failure is None, f"at the {role}: {failure}"
 
 
-def test_whole_numbers_written_by_it_are_integers_for_ours(cluster, outcomes):
+def test_integers_written_by_v1_client_are_integers_in_our_client(cluster, outcomes):
     agent = f"v1-leader-{os.getpid()}-what_was_written_is_read"
     with Statehouse(url=cluster.endpoints) as client:
         value = client.get_state(agent, "k").value
     assert type(value["n"]) is int
 
 
-def test_what_ours_writes_it_reads(cluster, v1_python, nodes, agent_id):
+def test_v1_client_reads_what_our_client_writes(cluster, v1_python, nodes, agent_id):
     with Statehouse(url=cluster.endpoints) as client, client.begin_transaction() as tx:
         tx.write(agent_id, "k", {"n": 7, "half": 0.5, "list": [1, {"deep": [None]}]})
     script = (

@@ -61,7 +61,7 @@ class Driven:
         return list(self.client.replay(self.agent, **bounds))
 
     def command(self, *arguments, code=0):
-        """What the published command line prints when asked through this node."""
+        """Returns the output of the published CLI when run against this node."""
         program = Path(sys.executable).with_name("statehousectl")
         done = subprocess.run(
             [program, "--address", self.address, *arguments],
@@ -74,7 +74,7 @@ class Driven:
 
 
 def plain(value):
-    """A value as this client returns it, without the messages it leaves inside."""
+    """Converts a value from this client to plain Python, unwrapping nested protobuf messages."""
     if isinstance(value, Message):
         return json_format.MessageToDict(value)
     if isinstance(value, dict):
@@ -92,7 +92,7 @@ def error_of(kind, call):
 
 
 def raised(kind, call, *words):
-    """Checks that `call` raises an error of `kind` that holds all the words."""
+    """Checks that `call` raises an error of `kind` whose message contains all the words."""
     error = error_of(kind, call)
     assert error is not None, f"{kind.__name__} was not raised"
     for word in words:
@@ -112,7 +112,7 @@ def version_names_a_release_and_a_build(node):
 
 
 @check
-def a_commit_returns_its_place_in_the_log(node):
+def commit_returns_its_commit_ts(node):
     first, second, third = node.put(a={"n": 1}, b={"n": 2}, c={"n": 3})
     assert isinstance(first, int)
     assert 0 < first < second < third
@@ -127,7 +127,7 @@ def what_was_written_is_read(node):
 
 
 @check
-def nested_values_come_back_whole(node):
+def nested_values_round_trip(node):
     value = {"plan": [{"step": 1, "tools": ["a", "b"]}, [1, [2, {"x": None}]]], "empty": {}}
     node.put(k=value)
     assert plain(node.client.get_state(node.agent, "k").value) == value
@@ -166,7 +166,7 @@ def what_was_never_written_does_not_exist(node):
 
 
 @check
-def a_deleted_key_keeps_counting(node):
+def versions_continue_after_a_delete(node):
     node.put(k={"n": 1})
     deleted = node.delete("k")
     gone = node.client.get_state(node.agent, "k")
@@ -232,7 +232,7 @@ def a_scan_gives_the_records_below_a_prefix(node):
 
 
 @check
-def names_with_colons_do_not_run_into_each_other(node):
+def names_with_colons_do_not_collide(node):
     neighbour = f"{node.agent}:x"
     with node.client.begin_transaction() as tx:
         tx.write(node.agent, "x:k", {"whose": "mine"})
@@ -269,7 +269,7 @@ def a_with_block_commits(node):
 
 
 @check
-def an_exception_in_a_with_block_aborts_and_goes_on(node):
+def exception_in_a_with_block_aborts_and_propagates(node):
     def broken():
         with node.client.begin_transaction() as tx:
             tx.write(node.agent, "k", {"n": 1})
@@ -280,7 +280,7 @@ def an_exception_in_a_with_block_aborts_and_goes_on(node):
 
 
 @check
-def a_finished_transaction_takes_nothing_more(node):
+def finished_transaction_rejects_further_calls(node):
     tx = node.client.begin_transaction()
     tx.commit()
     raised(TransactionError, tx.commit)
@@ -307,7 +307,7 @@ def a_transaction_of_two_agents_is_atomic(node):
 
 
 @check
-def a_late_transaction_says_that_it_expired(node):
+def late_commit_reports_expiry(node):
     tx = node.client.begin_transaction(timeout_ms=100)
     deadline = time.monotonic() + EXPIRY_TIMEOUT_S
     error = None
@@ -327,7 +327,7 @@ def an_unexpired_timeout_changes_nothing(node):
 
 
 @check
-def a_transaction_nobody_began_is_not_found(node):
+def unknown_transaction_is_not_found(node):
     unknown = Transaction(node.client, "never-begun")
     raised(TransactionError, unknown.commit, "not found")
     raised(TransactionError, lambda: unknown.write(node.agent, "k", {}), "not found")
@@ -335,7 +335,7 @@ def a_transaction_nobody_began_is_not_found(node):
 
 
 @check
-def namespaces_are_worlds_of_their_own(node):
+def namespaces_are_isolated(node):
     tx = node.client.begin_transaction(namespace="other")
     tx.write(node.agent, "k", {"where": "other"})
     tx.commit()
@@ -351,7 +351,7 @@ def namespaces_are_worlds_of_their_own(node):
 
 
 @check
-def a_replay_tells_every_transaction_in_order(node):
+def replay_returns_every_transaction_in_order(node):
     tx = node.client.begin_transaction()
     tx.write(node.agent, "b", {"n": 1})
     tx.write(node.agent, "a", {"n": 2})
@@ -398,7 +398,7 @@ def the_replay_of_an_unknown_agent_is_empty(node):
 
 
 @check
-def a_long_history_is_replayed_whole(node):
+def long_history_is_replayed_completely(node):
     for batch in range(20):
         with node.client.begin_transaction() as tx:
             for number in range(50):
@@ -410,7 +410,7 @@ def a_long_history_is_replayed_whole(node):
 
 
 @check
-def a_refused_request_is_an_error_of_the_client(node):
+def rejected_request_raises_a_client_error(node):
     raised(StatehouseError, lambda: node.client.list_keys("x" * 5000))
     assert node.client.health() == "ok"
 
@@ -456,19 +456,19 @@ def cli_keys_lists_them_in_order(node):
     node.put(alpha={"n": 1}, beta={"n": 2}, alps={"n": 3})
     printed = node.command("keys", node.agent)
     assert printed.index("alpha") < printed.index("alps") < printed.index("beta")
-    # With a prefix this client prints names it makes up, but as many as there are.
+    # With a prefix this client prints placeholder names, but the right number of them.
     below_prefix = node.command("keys", node.agent, "--prefix", "alp")
     assert "beta" not in below_prefix
     assert "2" in below_prefix.splitlines()[-1]
 
 
 @check
-def cli_keys_of_an_unknown_agent_is_no_failure(node):
+def cli_keys_of_an_unknown_agent_succeeds(node):
     node.command("keys", node.agent)
 
 
 @check
-def cli_replay_tells_the_history_in_order(node):
+def cli_replay_prints_the_history_in_order(node):
     first, second, third = node.put(one={"n": 1}, two={"n": 2}, three={"n": 3})
     printed = node.command("replay", node.agent)
     assert printed.index("one") < printed.index("two") < printed.index("three")

@@ -103,7 +103,7 @@ class Scenario:
         steps.erasures = []
         if night == "restore an earlier backup":
             self.back_up()
-        # No restore goes back behind an erasure.
+        # A restore cannot go back to before an erasure.
         steps.may_erase = "a point" not in night
         for _ in range(STEPS_PER_DAY // 4):
             steps.step()

@@ -54,7 +54,7 @@ def operation_of(operation):
 
 
 def _summary(record):
-    """Of a result of the SDK, or a record of the oracle."""
+    """Summarizes an SDK result or an oracle record."""
     if record is None:
         return None, 0, 0, False
     is_result = isinstance(record, statehouse.StateResult | statehouse.KeyVersion)

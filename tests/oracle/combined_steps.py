@@ -132,7 +132,7 @@ class Steps:
         return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
 
     def commit_system_record(self, call, agent, mark, may=()):
-        """Runs a call that commits one mark."""
+        """Runs a call that commits one system record."""
         operation = writing.mark(mark, agent=agent)
         reason = self.model.rejection(operation)
         result = self.attempt(call, [ERRORS[reason]] if reason else [], may)

@@ -1,4 +1,4 @@
-"""A store of dictionaries: the real engine and the real views on rows that no library keeps."""
+"""An in-memory store: the real engine and views on dictionaries instead of RocksDB."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from statehouse_server.storage.views import StateView
 
 
 class MemoryRows:
-    """`storage.rows.Rows`: a dictionary for each table, its keys sorted when asked."""
+    """Implements `table_rows.Rows` with one dictionary per table, sorted on demand."""
 
     def __init__(self):
         self.tables = {table: {} for table in Table}
@@ -52,13 +52,13 @@ class MemoryRows:
         return self._while_prefix(table, reversed(keys[: bisect_right(keys, start)]), prefix)
 
     def _while_prefix(self, table, keys, prefix):
-        # As a database does, a walk shows the rows as they were when it began.
+        # Like a RocksDB iterator, a scan sees the rows as of its start.
         found = takewhile(lambda key: key.startswith(prefix), keys)
         return iter([(key, self.tables[table][key]) for key in found])
 
 
 class MemoryStore:
-    """Applies groups and makes views, as StateStore does; keeps nothing else."""
+    """Applies groups and creates views like StateStore, without persistence."""
 
     def __init__(self):
         self.rows = MemoryRows()
@@ -66,7 +66,7 @@ class MemoryStore:
         self.index = 0
 
     def apply(self, *groups):
-        """Applies groups in one step; returns the answers of each."""
+        """Applies groups as one batch; returns the results of each."""
         answers = []
         for batch in batches((None, group) for group in groups):
             engine = Engine(EngineView(self.rows, self.head))

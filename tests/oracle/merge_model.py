@@ -1,7 +1,7 @@
-"""A model of forks and merges that remembers, for each key, every change that an agent has seen.
+"""A model of forks and merges that tracks, for each key, every change that an agent has seen.
 
-There are no common bases here, no labels and no differences. Of two values the one counts whose
-agent has seen the other. If neither has, somebody must decide, and a decision is a change, too.
+It has no merge bases, labels or diffs. Of two values, the one whose agent has seen the other wins.
+If neither has, there is a conflict, and its resolution is a change too.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ DELETED = None
 
 @dataclass(frozen=True)
 class Cell:
-    """What an agent holds under a key."""
+    """The state of one key in one agent."""
 
     value: int | None = DELETED
     write: int = 0
-    """The number of the write that made the value; 0: there was none."""
+    """The number of the write that set the value; 0 if there was none."""
     change: int = 0
     """The number of the write, or of a later decision to keep its value."""
     seen: frozenset[int] = frozenset([0])
@@ -42,7 +42,7 @@ class Agent:
 
 
 def newer(source, target):
-    """The cell that has seen the other; None: neither has, or each the other's value only."""
+    """Returns the cell that has seen the other; None if neither has, or each only the value."""
     if source.change in target.seen:
         return target
     if target.change in source.seen:
@@ -54,7 +54,7 @@ def newer(source, target):
 
 
 def is_conflict(source, target):
-    """Whether the values differ, and somebody must say which one counts."""
+    """Whether the values differ and neither supersedes the other."""
     return source.value != target.value and newer(source, target) is None
 
 

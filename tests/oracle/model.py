@@ -1,7 +1,7 @@
-"""What Statehouse means, written down as simply as it can be: lists, and loops over all of them.
+"""The reference model: Statehouse's semantics as plain lists and loops.
 
-It shares no code with the engine but the words of core.model and the names of marks. Nothing is
-indexed, nothing is encoded; every read looks at the whole history. A fork is a copy.
+It shares only the types of core.model and the keys of system records with the engine. Nothing is
+indexed or encoded; every read scans the whole history. A fork is a copy.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Version:
         self.kind, self.value = self.told = operation.kind, operation.value
         self.version, self.commit_ts, self.time_us = version, commit_ts, time_us
         self.erased = False
-        self.read_through = ()  # the lives that hold it: the writer's, then the forks' in turn
+        self.read_through = ()  # the generations that have it: the writer's, then the forks' in turn
 
     def inherited_by(self, life):
         """A fork's own copy: erasing it leaves the original."""
@@ -46,7 +46,7 @@ class Version:
         return is_meant and self.commit_ts < before
 
     def erase(self):
-        """Its event still tells the kind."""
+        """Erases the value; its event still has the kind."""
         self.kind, self.value, self.told, self.erased = 0, b"", (self.kind, b"erased"), True
 
     def record(self):
@@ -55,7 +55,7 @@ class Version:
 
 
 class Life:
-    """What an agent has from one removal to the next; the first one begins with nothing."""
+    """An agent between two removals; the first generation starts empty."""
 
     def __init__(self, after=0, version=0):
         self.after, self.version = after, version  # the removal before, and the versions by then
@@ -69,14 +69,14 @@ class Model:
 
     def __init__(self):
         self.versions = []
-        self.lives = {}  # (namespace, agent) -> lives
+        self.lives = {}  # (namespace, agent) -> generations
         self.commits = []  # (commit_ts, time, transaction)
         self.receipts = {}  # (client, sequence) -> (content, answer)
         self.groups = []  # (time, commit_ts at the end, [(client, sequence)])
         self.gone = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
-        self.erasures = []  # (the version of its mark, the lives it reached, (key, prefix, before))
+        self.erasures = []  # (the version of its record, the generations it reached, (key, prefix, before))
 
     @property
     def commit_ts(self):
@@ -145,7 +145,7 @@ class Model:
                 life.fork = parent, point = json.loads(operation.value)
                 inherited = self.agent(name[0], parent, point, self.commit_ts)
                 life.versions = [version.inherited_by(life) for version in inherited]
-            # An erasure between two lives belongs to neither.
+            # An erasure between two generations belongs to neither.
             before = [one for one in self.versions if one.name == name]
             before = [one.version for one in before if one.commit_ts > lives[-1].after]
             if not operation.key.startswith(system_records.LEASE):  # Forks inherit no leases.
@@ -166,7 +166,7 @@ class Model:
         return Committed(commit_ts, time_us, tuple(numbers), results)
 
     def _last_erasure(self, namespace, agent_id, at):
-        """The version of the last erasure's mark since the removal, own or else inherited."""
+        """The version of the last erasure record since the removal, own or else inherited."""
         life, name = (
             self.life(namespace, agent_id, at),
             (namespace, agent_id, system_records.ERASED),
@@ -179,7 +179,7 @@ class Model:
         return self._last_erasure(namespace, life.fork[0], min(at, life.fork[1]))
 
     def _erase(self, agent, life, key, prefix, before, *, removes):
-        """Forgets what is read through the agent; a key that holds such a value is deleted."""
+        """Erases what is readable through the agent, and deletes keys with such a value."""
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
         before = before or commit_ts
@@ -221,10 +221,10 @@ class Model:
 
     # -- Reading
     #
-    # at: the moment asked about; last: what the reader's view has reached, None: the same.
+    # `at` is the commit_ts to read; `last` is the view's commit_ts and defaults to `at`.
 
     def life(self, namespace, agent_id, at):
-        """The life that a moment falls into, begun or not."""
+        """The generation that contains a commit_ts, even if it had not started by then."""
         lives = self.lives.get((namespace, agent_id), [Life()])
         return [one for one in lives if one.after <= at][-1]
 
@@ -232,30 +232,30 @@ class Model:
         return self.life(namespace, agent_id, self.commit_ts).begun > 0
 
     def agent(self, namespace, agent_id, at, last=None):
-        """The versions an agent has at a moment; each keeps the name of who was written."""
+        """The versions that an agent has at a commit_ts, each with the name of its writer."""
         life = self.life(namespace, agent_id, at)
         if life.begun > (at if last is None else last):
             return []
         return [one for one in life.versions if one.commit_ts <= at]
 
     def _last_life(self, namespace, agent_id, at, last):
-        """The life that a moment falls into, or the one before while it has not begun."""
+        """The generation that contains a commit_ts, or the previous one if it has not started."""
         life = self.life(namespace, agent_id, at)
-        # A fork has its parent's past, back to the removal.
+        # A fork has its parent's history, back to the removal.
         is_begun = 0 < life.begun <= (last if life.fork else at)
         return (
             life if is_begun or not life.after else self.life(namespace, agent_id, life.after - 1)
         )
 
     def last_versions(self, namespace, agent_id, at, last):
-        """What was written up to a moment in that life; its end is a version, too."""
+        """The versions of that generation up to a commit_ts, including its removal."""
         life = self._last_life(namespace, agent_id, at, last)
         if at < life.begun:
             return self.agent(namespace, agent_id, at, last)
         return [one for one in life.versions if one.commit_ts <= at]
 
     def history(self, name, at, last):
-        """The versions of a key that are told at a moment: of all lives, unless it is a fork."""
+        """A key's history at a commit_ts: across all generations, unless the agent is a fork."""
         made = self.last_versions(*name[:2], at, last)
         if not self._last_life(*name[:2], at, last).fork:
             made = [one for one in self.versions if one.commit_ts <= at and one.name == name]
@@ -305,7 +305,7 @@ class Model:
     def resolve_time(self, time_us, at):
         return len([commit for commit in self.commits[:at] if commit[1] <= time_us])
 
-    # -- Marks
+    # -- System records
 
     def labels(self, namespace, agent_id, last):
         keys = {one.name[2] for one in self.agent(namespace, agent_id, last)}
@@ -356,7 +356,7 @@ class Model:
             if life.fork
             and life.fork[0] == agent_id
             and life.begun <= last
-            # Another life of this name has other forks.
+            # Other generations of this name have their own forks.
             and self.life(namespace, agent_id, life.fork[1]) is parent
         ]
         return tuple(sorted(found, key=lambda fork: fork.forked_at))

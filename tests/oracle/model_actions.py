@@ -1,4 +1,4 @@
-"""What appends, sums and creations come to, told from the dumb model by looking at all of it."""
+"""The reference model's appends, increments and creates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def outcomes(model, made):
 
 
 def same_request(made, again, results):
-    """Whether a retry is one; of what was skipped only the names were kept."""
+    """Whether a retry matches the original; skipped creates are compared by name only."""
     skipped = {one.index for one in results if one.skipped}
 
     def kept(transaction):

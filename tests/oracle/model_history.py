@@ -1,4 +1,4 @@
-"""How a state came to be, answered from the dumb model by looking at all of it."""
+"""The reference model's history queries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.oracle.model_refusals import is_read
 def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, **only):
     """(commit_ts, time, txn id, [(name, version, kind, value)]) of each event in scope.
 
-    only: prefix, run_id, caused_by.
+    `only` may filter by prefix, run_id or caused_by.
     """
     found = []
     prefix = only.get("prefix", "")
@@ -114,7 +114,7 @@ def _fields(version):
 
 
 def explain(model, name, at, last):
-    """{commit_ts: (distance, reads)} of all that led to the key, by trying every distance."""
+    """{commit_ts: (distance, reads)} of all causes of the key, found by brute force."""
     start = model.get(name, at, last)
     found = {}
     here, distance = {start.commit_ts} if start else set(), 0

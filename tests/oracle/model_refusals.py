@@ -1,4 +1,4 @@
-"""Why the dumb model refuses a transaction, told by looking at all of it."""
+"""The reference model's rejections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def name_of(operation):
 
 
 def refusal(model, made):
-    """Conflicts or a Reason; what is false if there is none."""
+    """Returns the conflicts or a Reason; a falsy value if the transaction may commit."""
     return _conflicts(model, made) or _range_refusal(model, made) or _mark_refusal(model, made)
 
 
@@ -42,9 +42,9 @@ def _conflicts(model, made):
 
 
 def _range_refusal(model, made):
-    """A range holds if reading it again gives the same; deletes and equal values are changes.
+    """A range is valid if rereading it gives the same versions; any write is a change.
 
-    All keys of an agent change when it is made as a fork, removed, or erased in part.
+    A fork, a removal or an erasure changes all keys of the agent.
     """
     for one in made.ranges:
         if one.commit_ts > model.commit_ts:
@@ -64,7 +64,7 @@ def _range_refusal(model, made):
         again, before = _reread(model, one, model.commit_ts), _reread(model, one, one.commit_ts)
         assert bool(later) == (is_remade or again != before)
         if later:
-            # An erasure, a fork, a removal, or the first key by name; as it is now.
+            # Reports an erasure, a fork, a removal or the first key by name, in its current state.
             key = min(version.name[2] for version in later)
             first = [version for version in later if version.name[2] == key][-1]
             unchanged = Expectation.UNCHANGED_SINCE.value

@@ -1,4 +1,4 @@
-"""Reads a list page by page, as a client does that keeps only the last key it saw."""
+"""Reads a list page by page, like a client that keeps only the last key it saw."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from itertools import islice
 
 
 def in_pages(read, *, reverse, size=2):
-    """All that `read(after=, reverse=)` gives, so many at a time; `read` gives names or records."""
+    """Collects all names or records from `read(after=, reverse=)`, one page at a time."""
     found, after = [], ""
     while page := list(islice((one for one in read(after=after, reverse=reverse) if one), size)):
         found += page

@@ -33,12 +33,12 @@ class SdkModel(Model):
         super().__init__()
         self.with_ttl = set()  # (agent, key, commit_ts) of the writes that had a ttl
         self.written = {}  # identity -> the value, even if it was erased since
-        self.highest_undone = 0  # `restore --at` does not lower the highest version
+        self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
         self.changes = [merge_model.Cell()]
-        self.cells = {}  # life -> [(commit_ts, merge_model.Agent)]
-        self.merges = []  # (source life, target life)
+        self.cells = {}  # generation -> [(commit_ts, merge_model.Agent)]
+        self.merges = []  # (source generation, target generation)
 
     def highest_version(self):
         return max(super().highest_version(), self.highest_undone)

@@ -1,4 +1,4 @@
-"""Two stores to commit to and to view, alike in use: of dictionaries, and on a real database."""
+"""Two test stores with the same interface: one in memory, one on RocksDB."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class OnRocksDB:
         self.view, self.close = self.store.view, self.store.close
 
     def apply(self, *groups):
-        """Applies groups in one step; returns the answers of each."""
+        """Applies groups as one batch; returns the results of each."""
         entries = []
         for one in groups:
             self.index += 1

@@ -1,7 +1,7 @@
-"""The engine and the views, on RocksDB and on dictionaries, say what the dumb model says.
+"""The engine and views, on RocksDB and in memory, agree with the reference model.
 
-Hypothesis drives all three with the same groups: commits, conflicts, retries with equal and with
-other content, acknowledgements, clocks that jump both ways, restarts, copies moved in.
+Hypothesis drives all three with the same groups: commits, conflicts, retries with equal and
+different content, acknowledgements, clock jumps in both directions, restarts and snapshot installs.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from tests.oracle.writing import (
     write,
 )
 
-# Nothing here is about disks; where there is one in memory, it saves most of the time.
+# Durability is not tested here, so use a RAM disk if there is one.
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 NAMESPACES = ("default", "n", "n\x00")
@@ -66,8 +66,8 @@ values = st.one_of(
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _leaps_come_early():
-    """These agents have few keys: one deleted one is enough to leap."""
+def _skip_tombstones_early():
+    """These agents have few keys, so skip tombstones after a single deleted key."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(records, "_DELETED_MAX", 1)
         yield
@@ -142,7 +142,7 @@ steps_us = st.sampled_from(
 
 
 class Histories(RuleBasedStateMachine):
-    """One history, three tellers."""
+    """Applies one history to the model and both stores."""
 
     @initialize()
     def start(self):
@@ -194,15 +194,15 @@ class Histories(RuleBasedStateMachine):
             memory_groups.append(group(*encoded, at_us=self.clock_us))
             entries.append(Entry(self.index, 1, codec.encode_group(memory_groups[-1])))
         answers = self.store.apply(entries, Position(self.index, 1), None)
-        # The same log in other steps must come to the same rows.
+        # The same log in different batches must produce the same rows.
         one_by_one = [self.memory.apply(one)[0] for one in memory_groups]
         assert answers == one_by_one
-        assert [[_told(answer) for answer in one] for one in answers] == expected
+        assert [[_observed(answer) for answer in one] for one in answers] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()
 
     def _renew_clients(self):
-        """As the SDK does, a client that is too old starts anew."""
+        """Like the SDK, starts a new session for a client that is too old."""
         for slot, (number, born_at) in self.clients.items():
             gone = client_id(number) not in self.model.gone
             if gone and born_at < self.model.floor:
@@ -215,7 +215,7 @@ class Histories(RuleBasedStateMachine):
             self.store = self._open()
 
     @rule()
-    def move_a_copy_in(self):
+    def install_checkpoint(self):
         self.store.checkpoint(self.home / "copy")
         self.store.install(self.home / "copy")
 
@@ -287,7 +287,7 @@ class Histories(RuleBasedStateMachine):
                 assert view.resolve_time(near) == model.resolve_time(near, last)
 
 
-def _told(answer):
+def _observed(answer):
     if isinstance(answer, Committed):
         return answer
     is_conflict = answer.reason == Reason.CONFLICT and answer.conflicts

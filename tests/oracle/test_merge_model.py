@@ -21,7 +21,7 @@ TRIM = Submission(0, 0, b"", trims=True)
 
 
 class History:
-    """One random history, told to the product and to the model."""
+    """One random history, applied to both the product and the model."""
 
     def __init__(self, client, seed):
         self.client = client
@@ -107,7 +107,7 @@ class History:
         self.conflicts += bool(reported)
 
     def is_left_as_it_was(self, one, other):
-        """Whether a side wrote a key that was not there and deleted it again: no change."""
+        """Whether a side created a key and deleted it again, which is no change."""
         common = max(one.seen & other.seen)
         return common in self.deletions and DELETED in (one.value, other.value)
 
@@ -128,7 +128,7 @@ class Clock:
         return time.time_ns() // 1000 + self.ahead_us
 
     async def trim(self, served, client, hours=2):
-        """Lets the hours pass, and trims everything that is older than the last one."""
+        """Advances the clock, and trims everything older than one hour."""
         self.ahead_us += hours * 3_600_000_000
         await client.put("clock", "now", 1)
         for _ in range(2):
@@ -142,7 +142,7 @@ class Clock:
 
 
 async def compare(directory, seed, *, steps=STEPS, trim_every=0):
-    """Plays one history; returns how many merges there were, and how many had conflicts."""
+    """Runs one history; returns the number of merges, and of those with conflicts."""
     clock = Clock()
     async with (
         serving(directory, clock) as served,
@@ -162,7 +162,7 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
 
 
 def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
-    # Steps of few keys, so that merges take several commits.
+    # Small batches of keys, so that merges take several commits.
     monkeypatch.setattr(merge_steps, "_STEP_BYTES_MAX", 1)
     counts = []
 
@@ -186,7 +186,7 @@ def test_retention_changes_no_merge(tmp_path, seed):
     run(scenario)
 
 
-def test_a_branch_that_has_an_earlier_ones_name_takes_nothing_back(tmp_path):
+def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
             first = await client.put("main", "k", "old")
@@ -213,7 +213,7 @@ def test_a_branch_that_has_an_earlier_ones_name_takes_nothing_back(tmp_path):
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
-def test_what_came_through_a_third_agent_stays_deleted_after_its_name_was_used_anew(
+def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(
     tmp_path, is_trimmed
 ):
     async def scenario():

@@ -1,7 +1,7 @@
-"""Histories with rules of retention, beside the same ones that keep everything.
+"""Compares histories with retention rules to the same histories without them.
 
-Whatever is trimmed, a reader gets the true answer or is told that it is no longer kept; and it is
-the true one wherever a rule, a label or a fork needs it.
+Every read returns the correct result or reports that it was trimmed, and it is never trimmed while
+a rule, a label or a fork needs it.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Twins:
         self.commit(mark(Cursor(name, through, agent_id=agent)))
         scope = "default", agent, through + 1
         with self.store.view() as view:
-            # A reader may ask for what is gone already; nothing more may go.
+            # A cursor may point at trimmed history; nothing further may be trimmed.
             self.cursors[name] = scope if attempt(events, view, *scope) != GONE else None
 
     def fork(self, agent, last):
@@ -109,9 +109,9 @@ class Twins:
                 self.agents.append(new)
 
     def is_allowed(self, operation):
-        """Whether the store takes a mark; refuses only what names a point that is gone.
+        """Whether the store accepts a system record; it may reject only trimmed points.
 
-        A refusal has a receipt, which the other store would not know, so nothing is stored here.
+        A rejection would store a receipt that the other store lacks, so this stores nothing.
         """
         probe = Writer(99 + self.writer.sequence).submit(operation)
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
@@ -155,7 +155,7 @@ class Twins:
         self.groups.append(one)
         return self.store.apply(one)[0]
 
-    # -- What must hold
+    # -- Invariants
 
     def check(self):
         assert self.store.store.head.chain_hash == self.whole.store.head.chain_hash
@@ -168,7 +168,7 @@ class Twins:
     def check_agent(self, agent, view, true):
         last = view.commit_ts
         begun = {row.agent_id: row.first_commit_ts for row in true.agents("default")}
-        # A fork of an old point may inherit a label whose point is gone.
+        # A fork of an old point may inherit a label whose point was trimmed.
         pinned = {
             row.commit_ts
             for row in true.labels("default", agent)
@@ -232,7 +232,7 @@ class Twins:
                 assert events(view, *scope) == events(true, *scope)
 
     def check_rows(self):
-        """A store that applies the same log in other steps has the same rows."""
+        """A store that applies the same log in different batches has the same rows."""
         other = MemoryStore()
         groups = list(self.groups)
         while groups:
@@ -281,12 +281,12 @@ def run(seed, store, whole, steps):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_every_answer_is_true_or_says_that_it_is_trimmed(seed, tmp_path, monkeypatch):
+def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 9)
     run(seed, Dictionaries(tmp_path), Dictionaries(tmp_path), 100)
 
 
-def test_on_a_real_database(tmp_path):
+def test_on_rocksdb(tmp_path):
     (tmp_path / "whole").mkdir()
     store, whole = OnRocksDB(tmp_path), OnRocksDB(tmp_path / "whole")
     try:

@@ -1,7 +1,7 @@
-"""What ends by itself does so as two dictionaries say: values with a ttl, leases and claims.
+"""TTLs, leases and claims agree with a simple model.
 
-Each history mixes writes with a ttl, leases that are taken, renewed, passed on and given back,
-forks, and the endings that leaders ask for: due, early, doubled, and those of an earlier leader.
+Each history mixes writes with a TTL, forks, leases that are acquired, renewed, transferred and
+released, and expirations that are due, early, duplicated or from an earlier leader.
 """
 
 from __future__ import annotations
@@ -60,15 +60,15 @@ class Held(NamedTuple):
 
 
 class Model:
-    """Who holds what, and which values end when. Each step returns its submission and answer."""
+    """Tracks lease holders and TTLs. Each step returns its submission and expected result."""
 
     def __init__(self):
         self.writer = Writer()
         self.values: dict[tuple[str, str], Value] = {}
         self.held: dict[tuple[str, str], Held] = {}
         self.begun: set[str] = set()
-        self.endings: list[Expiration] = []
-        """All that a leader has ever seen in the store, due or not."""
+        self.expirations: list[Expiration] = []
+        """All expirations that a leader has ever seen in the store, due or not."""
         self.commit_ts = self.time_us = self.index = 0
 
     def begin_group(self, at_us):
@@ -82,7 +82,7 @@ class Model:
         self.commit_ts += 1
         return self.writer.submit(*operations, preconditions=preconditions), None
 
-    def _refused(self, reason, *operations, preconditions=()):
+    def _rejected(self, reason, *operations, preconditions=()):
         return self.writer.submit(*operations, preconditions=preconditions), reason
 
     def _write(self, agent, writes, proof):
@@ -99,7 +99,7 @@ class Model:
             asked = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
         is_free = all(key.startswith("inbox/") for key, _ in writes)
         if proof == "old proof" or (claim is None if asked else claim and not is_free):
-            return self._refused(Reason.STALE_OWNER, *operations, preconditions=asked)
+            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=asked)
         answer = self._committed(*operations, preconditions=asked)
         self.begun.add(agent)
         for key, ttl_us in writes:
@@ -109,32 +109,32 @@ class Model:
                 self.values[agent, key] = Value(self.commit_ts, due_us)
         return answer
 
-    def _take(self, lease):
+    def _acquire(self, lease):
         taken = _taken(lease)
         if lease in self.held:
-            return self._refused(Reason.LEASE_HELD, taken)
+            return self._rejected(Reason.LEASE_HELD, taken)
         answer = self._committed(taken)
         self._begin(lease)
         return answer
 
-    def _pass_on(self, lease):
+    def _transfer(self, lease):
         operations = _returned(lease), _taken(lease)
         if lease not in self.held:
-            return self._refused(_lost(lease), *operations)
+            return self._rejected(_lost(lease), *operations)
         answer = self._committed(*operations)
         self._begin(lease)
         return answer
 
-    def _take_and_return(self, lease):
+    def _acquire_and_release(self, lease):
         operations = _taken(lease), _returned(lease)
         if lease in self.held:
-            return self._refused(Reason.LEASE_HELD, *operations)
+            return self._rejected(Reason.LEASE_HELD, *operations)
         self.begun.add(lease[0])
         return self._committed(*operations)
 
-    def _return(self, lease):
+    def _release(self, lease):
         if self.held.pop(lease, None) is None:
-            return self._refused(_lost(lease), _returned(lease))
+            return self._rejected(_lost(lease), _returned(lease))
         return self._committed(_returned(lease))
 
     def _renew(self, lease, is_old):
@@ -145,12 +145,12 @@ class Model:
             write(key, str(token).encode(), agent=lease[0]), action=Action.RENEW.value
         )
         if held is None or is_old:
-            return self._refused(_lost(lease), renewal)
+            return self._rejected(_lost(lease), renewal)
         self._begin(lease, held.commit_ts)
         return self.writer.submit(renewal), None
 
-    def _end(self, which):
-        asked = [self.endings, self.endings[-1:], self.endings[::2], self.endings[-2:] * 2][which]
+    def _expire(self, which):
+        asked = [self.expirations, self.expirations[-1:], self.expirations[::2], self.expirations[-2:] * 2][which]
         if not asked:
             return self._committed()
         before = len(self.values) + len(self.held)
@@ -171,11 +171,11 @@ class Model:
         name = AGENTS[parent == AGENTS[0]]
         fork = mark(Fork(parent, self.commit_ts), agent=name)
         if (name, "") in self.held:
-            return self._refused(Reason.STALE_OWNER, fork)
+            return self._rejected(Reason.STALE_OWNER, fork)
         if name in self.begun:
-            return self._refused(Reason.AGENT_EXISTS, fork)
+            return self._rejected(Reason.AGENT_EXISTS, fork)
         if parent not in self.begun:
-            return self._refused(Reason.AGENT_NOT_FOUND, fork)
+            return self._rejected(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
         self.values.update({(name, key): Value(one.commit_ts, None) for key, one in copied.items()})
         self.begun.add(name)
@@ -184,9 +184,9 @@ class Model:
     def _remove(self, agent, is_owner):
         removal, claim = mark(Removal(), agent=agent), self.held.get((agent, ""))
         if claim and not is_owner:
-            return self._refused(Reason.STALE_OWNER, removal)
+            return self._rejected(Reason.STALE_OWNER, removal)
         if agent not in self.begun:
-            return self._refused(Reason.AGENT_NOT_FOUND, removal)
+            return self._rejected(Reason.AGENT_NOT_FOUND, removal)
         self.begun.discard(agent)
         for things in (self.values, self.held):
             for name in [name for name in things if name[0] == agent]:
@@ -215,13 +215,13 @@ def _lost(lease):
 
 @settings(max_examples=60, deadline=None)
 @given(histories)
-# A removed agent's claim leaves a row, and its next life begins with a record of its parent's.
+# A removed agent's claim leaves a row, and its next generation inherits a lease record.
 @example([([("take", ("a", "")), ("remove", "a", True), ("take", ("b", "")), ("fork", "b")], 0)])
-def test_time_ends_what_the_model_says(history):
+def test_expirations_match_the_model(history):
     model, store, clock_us, groups = Model(), MemoryStore(), START_US, []
     for tried, step_us in history:
         clock_us += step_us
-        model.endings += _endings(store)
+        model.expirations += _expirations(store)
         model.begin_group(clock_us)
         submissions, expected = [], []
         for one in tried:
@@ -238,7 +238,7 @@ def test_time_ends_what_the_model_says(history):
     assert at_once.head == store.head
 
 
-def _endings(store):
+def _expirations(store):
     for key, row in store.rows.tables[Table.LEASES].items():
         yield Expiration(key, decode_lease(row).renewed_at)
     for key in store.rows.tables[Table.EXPIRIES]:
@@ -252,7 +252,7 @@ def _reason(answer):
 def _compare(model, store):
     head, view = store.head, store.view()
     assert head.commit_ts == model.commit_ts
-    # Only a commit moves the time of the record on.
+    # Only a commit advances the stored time.
     model.time_us = head.committed_at_us
     for agent in AGENTS:
         live = [key for key in KEYS if (agent, key) in model.values]

@@ -1,8 +1,8 @@
-"""Forks, labels, erasures and every question about history: the views say what the dumb model says.
+"""Forks, labels, erasures and all history queries agree with the reference model.
 
-A log of marks and writes is drawn by chance; it is applied in the steps drawn, and group by group,
-and must come to the same rows. Then views of two moments are asked about every commit_ts they
-reach. A failing seed fails again.
+A random log of system records and writes is applied both in random batches and group by group,
+which must produce the same rows. Then two views are queried at every commit_ts that they cover.
+Seeds are reproducible.
 """
 
 from __future__ import annotations
@@ -86,15 +86,15 @@ VALUES = (
 
 @pytest.fixture(autouse=True, scope="module")
 def _small_steps():
-    """These agents have few keys: one deleted one is enough to leap, and an erasure takes steps."""
+    """These agents have few keys, so lower the thresholds for tombstone skips and erasure steps."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "ERASURE_ROWS_MAX", 2)
         patch.setattr(records, "_DELETED_MAX", 1)
         yield
 
 
-class Drawing:
-    """Draws a log by chance, along a model that says what is possible; most of it comes to be."""
+class LogGenerator:
+    """Generates a random log, guided by the model so that most transactions commit."""
 
     def __init__(self, seed):
         self.random = Random(seed)
@@ -103,9 +103,9 @@ class Drawing:
         self.clock_us = START_US
 
     def batches(self):
-        """Batches of groups: (time, transactions, what the model answers).
+        """Returns batches of groups: (time, transactions, the model's results).
 
-        An erasure ends its batch: until it is done, nobody may read or write the agent.
+        An erasure ends its batch, because the agent is unavailable until it completes.
         """
         for _ in self._some(8):
             batch = []
@@ -123,7 +123,7 @@ class Drawing:
             if self.erases:
                 break
             made.append(self._transaction())
-            # Each is drawn along what those before it did.
+            # Each one is generated from the state after the previous ones.
             answers += self.model.apply([(made[-1], 0, 0)], self.clock_us)
             self.erases = made[-1].operations[0].key == ERASED
         return self.clock_us, made, answers
@@ -135,7 +135,7 @@ class Drawing:
         return self.random.choice(choices)
 
     def _near(self):
-        """A point near the present; now and then just beyond it, and often the last one."""
+        """A recent commit_ts: often the last one, and sometimes one just past it."""
         back = self._pick(-1, *[0] * 5, *range(1, 6))
         return max(1, self.model.commit_ts - back)
 
@@ -164,7 +164,7 @@ class Drawing:
         )
 
     def _ranges(self, namespace, agent):
-        """Now and then a list of this agent, mostly read just now."""
+        """Sometimes a range read of this agent, usually a fresh one."""
         if self._pick(True, True, False):
             return []
         reverse, bounds = (
@@ -209,9 +209,9 @@ class Drawing:
 
 
 def compare_log(seed, store):
-    """Applies a log to a store and to others, and compares what all of them hold and say."""
-    drawing, one_by_one, views = Drawing(seed), MemoryStore(), []
-    for batch in drawing.batches():
+    """Applies a log to several stores, and compares their rows and query results."""
+    generator, one_by_one, views = LogGenerator(seed), MemoryStore(), []
+    for batch in generator.batches():
         groups = [
             group(*[submission(one) for one in made], at_us=at_us) for at_us, made, _ in batch
         ]
@@ -223,9 +223,9 @@ def compare_log(seed, store):
         while one_by_one.head.erasures:
             assert store.apply(group(erases=True)) == one_by_one.apply(group(erases=True))
         views.append(store.view())
-    # A view from halfway must not see what came later; the model holds all of it.
+    # A view opened halfway must not see later commits, although the model has them all.
     for view in (*views[: len(views) // 2][-1:], views[-1]):
-        compare(view, drawing.model, view.commit_ts)
+        compare(view, generator.model, view.commit_ts)
         check_chain(view)
     for view in views:
         view.close()
@@ -357,29 +357,29 @@ def test_any_log_on_rocksdb():
 
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_logs_never_seen_before", fresh=100))
-def test_logs_never_seen_before(seed):
+def test_fresh_random_logs(seed):
     store = MemoryStore()
     rows = compare_log(seed, store)
     assert store.rows.tables == rows
 
 
-def test_the_logs_drawn_hold_what_they_are_about():
-    """Forks of forks, at points of the same step, are not too rare to be met."""
+def test_generated_logs_cover_the_interesting_cases():
+    """Forks of forks, at points within the same batch, occur often enough."""
     met = Counter()
     for seed in range(40):
-        drawing = Drawing(seed)
-        for batch in drawing.batches():
+        generator = LogGenerator(seed)
+        for batch in generator.batches():
             answers = [answer for _, _, answers in batch for answer in answers]
             met.update(one if isinstance(one, Reason) else type(one).__name__ for one in answers)
             step = [one.commit_ts for one in answers if isinstance(one, Committed)]
-            for life in itertools.chain(*drawing.model.lives.values()):
+            for life in itertools.chain(*generator.model.lives.values()):
                 is_new = life.begun in step and life.fork and life.fork[1] in step
                 met["fork of what the same step wrote"] += bool(is_new)
                 met["begun anew"] += life.after > 0 and life.begun > 0
-        last = drawing.model.commit_ts
-        met["erased"] += len(drawing.model.erased)
-        for namespace, agent in drawing.model.lives:
-            met[len(drawing.model.lineage(namespace, agent, last)), "deep"] += 1
+        last = generator.model.commit_ts
+        met["erased"] += len(generator.model.erased)
+        for namespace, agent in generator.model.lives:
+            met[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
     assert met["Committed"] > 300, met
     rare = "fork of what the same step wrote", "begun anew", "erased", (2, "deep"), (3, "deep")
     assert min(met[one] for one in rare) > 5, met

@@ -1,4 +1,4 @@
-"""Short words for making what a store applies."""
+"""Builders for operations, transactions and groups."""
 
 from __future__ import annotations
 
