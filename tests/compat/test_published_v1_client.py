@@ -82,8 +82,8 @@ def outcomes(v1_python, nodes) -> dict[tuple[str, str], str | None]:
         )
         assert done.returncode == 0, done.stdout
         for line in filter(lambda line: line.startswith("{"), done.stdout.splitlines()):
-            told = json.loads(line)
-            found[role, told["check"]] = told["failure"]
+            output = json.loads(line)
+            found[role, output["check"]] = output["failure"]
     return found
 
 

@@ -362,8 +362,8 @@ def replay_returns_every_transaction_in_order(node):
     assert [event.commit_ts for event in events] == [first, second]
     assert len({event.txn_id for event in events}) == 2
     assert all(event.txn_id for event in events)
-    told = [[(op.key, op.value, op.version) for op in event.operations] for event in events]
-    assert told == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1), ("b", {}, 2)], [("a", None, 2)]]
+    output = [[(op.key, op.value, op.version) for op in event.operations] for event in events]
+    assert output == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1), ("b", {}, 2)], [("a", None, 2)]]
 
 
 @check
@@ -441,9 +441,9 @@ def cli_get_prints_the_value(node):
     printed = node.command("get", node.agent, "k")
     assert "Paris" in printed
     assert str(commit_ts) in printed
-    told = json.loads(node.command("get", node.agent, "k", "--json-output"))
-    assert (told["key"], told["version"], told["commit_ts"]) == ("k", 1, commit_ts)
-    assert told["value"] == {"fact": "Paris", "n": 3}
+    output = json.loads(node.command("get", node.agent, "k", "--json-output"))
+    assert (output["key"], output["version"], output["commit_ts"]) == ("k", 1, commit_ts)
+    assert output["value"] == {"fact": "Paris", "n": 3}
 
 
 @check

@@ -204,7 +204,7 @@ class Scenario:
             is_erasure = operation.key in (system_records.ERASED, system_records.REMOVED)
             require(
                 is_expiry or (is_restored and is_reset) or (repeats_erasures and is_erasure),
-                f"nobody asked for {operation}",
+                f"unexpected {operation}",
             )
         steps.counts["expired"] += len(due)
         if model.rules():
@@ -216,9 +216,9 @@ class Scenario:
         eventually(lambda: admin.cluster.status().erased_through >= last_erasure)
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
-        found = texts_in_files(self.node.directory / self.node.data, erased | live)
-        check("erased values in the node's files", found - live, set())
-        check("live values that the search does not find", live - found, set())
+        actual = texts_in_files(self.node.directory / self.node.data, erased | live)
+        check("erased values in the node's files", actual - live, set())
+        check("live values that the search does not find", live - actual, set())
         self.steps.counts["erased values searched for"] += len(erased)
 
 

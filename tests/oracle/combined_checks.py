@@ -21,14 +21,14 @@ TEXT = re.compile(r"<([a-zA-Z]{24})>")
 ERASED = "erased"
 
 
-def check(what, actual, expected):
+def check(subject, actual, expected):
     if actual != expected:
-        raise AssertionError(f"{what}\n  actual:   {actual!r}\n  expected: {expected!r}")
+        raise AssertionError(f"{subject}\n  actual:   {actual!r}\n  expected: {expected!r}")
 
 
-def require(condition, what):
+def require(condition, subject):
     if not condition:
-        raise AssertionError(what)
+        raise AssertionError(subject)
 
 
 def texts_of(versions):
@@ -107,7 +107,7 @@ def check_diff(client, model, agent, at, other):
         )
 
 
-def _check_retained(what, model, actual, expected):
+def _check_retained(subject, model, actual, expected):
     """Both map identities to contents, in order. Only what retention may trim can be missing."""
     required = {
         version: content
@@ -117,8 +117,8 @@ def _check_retained(what, model, actual, expected):
     if list(actual.items()) != list(required.items()):
         different = {v for v in actual | required if actual.get(v, ()) != required.get(v, ())}
         sides = [{v: side[v] for v in side if v in different} for side in (actual, required)]
-        check(f"{what}, where they differ", *sides)
-        check(f"{what}, the order", list(actual), list(required))
+        check(f"{subject}, where they differ", *sides)
+        check(f"{subject}, the order", list(actual), list(required))
 
 
 def check_history(client, model, agent, key, *, verified):
@@ -133,7 +133,7 @@ def check_history(client, model, agent, key, *, verified):
     _check_retained(f"history of {key!r} in {agent!r}", model, actual, expected)
 
 
-def check_events(what, model, events, expected_events):
+def check_events(subject, model, events, expected_events):
     actual = {}
     for event in events:
         for operation in event.operations:
@@ -148,7 +148,7 @@ def check_events(what, model, events, expected_events):
         for commit_ts, _, _, operations in expected_events
         for name, version, _, value in operations
     }
-    _check_retained(what, model, actual, expected)
+    _check_retained(subject, model, actual, expected)
 
 
 def check_replay(client, model, agent, prefix):
@@ -156,8 +156,8 @@ def check_replay(client, model, agent, prefix):
     expected = model_history.events(model, model.commit_ts, NAMESPACE, agent, prefix=prefix)
     check_events(f"replay of {agent!r}, prefix {prefix!r}", model, events, expected)
     replayed = statehouse.replay_state(events).records.values()
-    what = f"replay_state of {agent!r}, prefix {prefix!r}"
-    check(what, summaries(replayed), summaries(model.records(agent, prefix)))
+    subject = f"replay_state of {agent!r}, prefix {prefix!r}"
+    check(subject, summaries(replayed), summaries(model.records(agent, prefix)))
     shown = set(TEXT.findall(repr([event.operations for event in events])))
     check(
         f"erased values in the replay of {agent!r}", shown - texts_of(model.reachable(agent)), set()
@@ -194,7 +194,7 @@ def check_explain(client, model, agent, key):
         check(f"explain of {key!r} in {agent!r}", root, model.record(agent, key).commit_ts)
 
 
-def check_marks(client, model, agent, visible):
+def check_system_records(client, model, agent, visible):
     last = model.commit_ts
     check(
         f"labels of {agent!r}",
@@ -206,12 +206,12 @@ def check_marks(client, model, agent, visible):
     if model.exists(agent):
         lineage = client.lineage(agent)
         forks = [fork for fork in model.forks(NAMESPACE, agent, last) if fork.agent_id in visible]
-        for what, actual, expected in (
+        for subject, actual, expected in (
             ("ancestry", lineage.ancestry, model.lineage(NAMESPACE, agent, last)),
             ("forks", lineage.forks, forks),
         ):
             check(
-                f"{what} of {agent!r}",
+                f"{subject} of {agent!r}",
                 [(f.agent_id, f.parent_id, f.commit_ts, f.forked_at) for f in actual],
                 [(f.agent_id, f.parent_id, f.commit_ts, f.forked_at) for f in expected],
             )
@@ -237,10 +237,12 @@ def check_log(client, model):
 
 def check_still_erased(restored, original):
     """A restored history has every version erased that was erased in the original."""
-    for name, lives in restored.lives.items():
-        for life, original_life in zip(lives, original.lives.get(name, ()), strict=False):
+    for name, generations in restored.generations_by_agent.items():
+        for generation, original_life in zip(
+            generations, original.generations_by_agent.get(name, ()), strict=False
+        ):
             erased = {identity(version) for version in original_life.versions if version.erased}
-            values = {identity(version) for version in life.versions if version.kind}
+            values = {identity(version) for version in generation.versions if version.kind}
             check(
                 f"erased values of {name[1]!r} that the restore brought back",
                 erased & values,
@@ -253,13 +255,13 @@ def texts_in_files(directory, texts):
 
     Compression keeps the first occurrence of a random text, except perhaps for its ends.
     """
-    found = set()
+    actual = set()
     for path in directory.rglob("*"):
         try:
             data = path.read_bytes().rstrip(b"\0")
         except (FileNotFoundError, IsADirectoryError):
             continue
-        for text in texts - found:
+        for text in texts - actual:
             if any(text[start : start + 12].encode() in data for start in (0, 6, 12)):
-                found.add(text)
-    return found
+                actual.add(text)
+    return actual

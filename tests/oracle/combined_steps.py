@@ -190,7 +190,7 @@ class Steps:
                 checks.check_replay(client, model, agent, prefix)
             checks.check_blame(client, model, agent)
             checks.check_explain(client, model, agent, self.key(agent))
-            checks.check_marks(client, model, agent, self.visible(client))
+            checks.check_system_records(client, model, agent, self.visible(client))
         checks.check_agents(self.admin, model, AGENTS)
         checks.check_agents(self.limited, model, PERMITTED)
         checks.check_log(self.admin, model)
@@ -351,7 +351,9 @@ class Steps:
     def revert(self):
         model = self.model
         writes = [
-            v for v in model.versions if v.told and not system_records.is_system_record(*v.name[1:])
+            v
+            for v in model.versions
+            if v.in_event and not system_records.is_system_record(*v.name[1:])
         ]
         if not writes:
             return
@@ -368,9 +370,9 @@ class Steps:
             written = self.adopt_copies(agent, agent, commit_ts - 1)
             self._check_copies("revert", written, {key: before.get(key) for key in keys})
 
-    def _check_copies(self, what, written, expected):
-        check(f"the writes of the {what}", written, expected)
-        self.counts[what] += bool(written)
+    def _check_copies(self, subject, written, expected):
+        check(f"the writes of the {subject}", written, expected)
+        self.counts[subject] += bool(written)
 
     def merge(self):
         model = self.model
@@ -389,13 +391,16 @@ class Steps:
 
         contained = model.contained(source) | model.contained(target)
         # Retention may release a base that the two share only through a removed generation.
-        is_reused = any(model.generation(model.name_of(life)) is not life for life in contained)
+        is_reused = any(
+            model.generation(model.name_of(generation)) is not generation
+            for generation in contained
+        )
         may = [sdk.TrimmedError] if model.trimmable and is_reused else []
         must = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
         plan = self.attempt(lambda: merge(dry_run=True), must, may)
         if plan is REJECTED:
             return
-        is_first = not any(life in contained for _, life in model.merges)
+        is_first = not any(generation in contained for _, generation in model.merges)
         self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
         taken = [*plan.written, *(plan.conflicts if choice == "source" else ())]
         expected = {change.key: model.state(source).get(change.key) for change in taken}
@@ -482,13 +487,15 @@ class Steps:
             expected.append(writing.mark(mark, agent=name))
             if options["remove"] and model.exists(name):
                 expected.append(writing.mark(system_records.Removal(), agent=name))
-        forks = {model.name_of(life) for life in model.descendants(agent) if options["forks"]}
+        forks = {
+            model.name_of(generation) for generation in model.descendants(agent) if options["forks"]
+        }
         check("erased agents that are no forks", {f.agent for f in result.forks} - forks, set())
         check("the commits of the erasure", self.adopt(), expected)
 
     def _check_remaining(self, agent, mark, result, visible):
         """Every relative that stores a value under the erased keys is named, and no other agent."""
-        model, lives = self.model, self.model.generations(agent)
+        model, generations = self.model, self.model.generations(agent)
         stored = [
             version
             for version in model.versions
@@ -499,8 +506,10 @@ class Steps:
             for version in model.reachable(agent)
             if _is_selected(version, mark, mark.before or result.commit_ts)
         }
-        relatives = {*lives, *model.descendants(agent)}
-        relatives |= {life for pair in model.merges if {*pair} & {*lives} for life in pair}
+        relatives = {*generations, *model.descendants(agent)}
+        relatives |= {
+            generation for pair in model.merges if {*pair} & {*generations} for generation in pair
+        }
         holders = {
             version.name[1]
             for version in stored

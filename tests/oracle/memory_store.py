@@ -53,8 +53,8 @@ class MemoryRows:
 
     def _while_prefix(self, table, keys, prefix):
         # Like a RocksDB iterator, a scan sees the rows as of its start.
-        found = takewhile(lambda key: key.startswith(prefix), keys)
-        return iter([(key, self.tables[table][key]) for key in found])
+        actual = takewhile(lambda key: key.startswith(prefix), keys)
+        return iter([(key, self.tables[table][key]) for key in actual])
 
 
 class MemoryStore:
@@ -67,16 +67,16 @@ class MemoryStore:
 
     def apply(self, *groups):
         """Applies groups as one batch; returns the results of each."""
-        answers = []
+        results = []
         for batch in batches((None, group) for group in groups):
             engine = Engine(EngineView(self.rows, self.head))
             for _, group in batch:
                 self.index += 1
-                answers.append(engine.apply(group, self.index))
+                results.append(engine.apply(group, self.index))
             puts, deletes, self.head, *_ = engine.effects()
             assert not {put[:2] for put in puts} & set(deletes)
             self.rows.write(puts, deletes)
-        return answers
+        return results
 
     def view(self):
         return StateView(self.rows, self.head, lambda: None)

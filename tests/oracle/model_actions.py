@@ -10,12 +10,12 @@ from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Action, Kind, OperationResult
 
 
-def outcomes(model, made):
+def outcomes(model, created):
     """(operation as written or None if skipped, its result or None) of each, or a Reason."""
-    found = []
-    for place, operation in enumerate(made.operations):
+    actual = []
+    for place, operation in enumerate(created.operations):
         name = (operation.namespace, operation.agent_id, operation.key)
-        earlier = [written for written, _ in found if written is not None]
+        earlier = [written for written, _ in actual if written is not None]
         outcome = operation, None
         if operation.action == Action.APPEND:
             places = range(place, 99)
@@ -37,30 +37,30 @@ def outcomes(model, made):
                 return Reason.NOT_A_NUMBER
             written = structs.replace(operation, kind=Kind.JSON.value, value=b"%d" % total)
             outcome = written, OperationResult(place, number=total)
-        found.append(outcome)
-    return found
+        actual.append(outcome)
+    return actual
 
 
-def same_request(made, again, results):
+def same_request(created, again, results):
     """Whether a retry matches the original; skipped creates are compared by name only."""
-    skipped = {one.index for one in results if one.skipped}
+    skipped = {result.index for result in results if result.skipped}
 
     def kept(transaction):
         operations = [
-            structs.replace(one, kind=0, value=b"") if place in skipped else one
-            for place, one in enumerate(transaction.operations)
+            structs.replace(result, kind=0, value=b"") if place in skipped else result
+            for place, result in enumerate(transaction.operations)
         ]
         return structs.replace(transaction, operations=tuple(operations))
 
-    return kept(made) == kept(again)
+    return kept(created) == kept(again)
 
 
 def _there(model, name, earlier):
     last = model.get(name, model.commit_ts)
     kind, value = (Kind.TOMBSTONE, b"") if last is None else (last.kind, last.value)
-    for one in earlier:
-        if (one.namespace, one.agent_id, one.key) == name:
-            kind, value = one.kind, one.value
+    for item in earlier:
+        if (item.namespace, item.agent_id, item.key) == name:
+            kind, value = item.kind, item.value
     return kind, value
 
 

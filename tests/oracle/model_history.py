@@ -7,7 +7,7 @@ import json
 from statehouse_server.core import system_records
 from statehouse_server.core.model import Expectation, Kind
 
-from tests.oracle.model_refusals import is_read
+from tests.oracle.model_rejections import is_read
 
 
 def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, **only):
@@ -15,28 +15,28 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
 
     `only` may filter by prefix, run_id or caused_by.
     """
-    found = []
+    actual = []
     prefix = only.get("prefix", "")
     until = last if end_ts is None else min(end_ts, last)
-    for commit_ts, time_us, made in model.commits[:last]:
+    for commit_ts, time_us, created in model.commits[:last]:
         if not start_ts <= commit_ts <= (last if end_ts is None else end_ts):
             continue
         if only.get("run_id") and not _of_run(model, commit_ts, namespace, only["run_id"]):
             continue
-        if only.get("caused_by") and only["caused_by"] not in made.metadata.caused_by:
+        if only.get("caused_by") and only["caused_by"] not in created.metadata.caused_by:
             continue
         operations = [
-            (one.name, one.version, *one.told)
-            for one in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
-            if not prefix or _affects(one, prefix)
+            (item.name, item.version, *item.in_event)
+            for item in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
+            if not prefix or _affects(item, prefix)
         ]
         if operations or (namespace is None and not prefix):
-            found.append((commit_ts, time_us, made.txn_id, operations))
-    return found
+            actual.append((commit_ts, time_us, created.txn_id, operations))
+    return actual
 
 
 def _of_run(model, commit_ts, namespace, run_id):
-    touched = {one.name[0] for one in model.versions if one.commit_ts == commit_ts}
+    touched = {version.name[0] for version in model.versions if version.commit_ts == commit_ts}
     return model.commits[commit_ts - 1][2].metadata.run_id == run_id and namespace in touched
 
 
@@ -57,13 +57,13 @@ def _later_erasures(model, versions, commit_ts, prefix):
     """The erasure at this commit, if an ancestor made it and it covers one of these versions."""
     return [
         erasure
-        for erasure, lives, selection in model.erasures
+        for erasure, generations, selection in model.erasures
         if erasure.commit_ts == commit_ts
         and all(version.commit_ts != commit_ts for version in versions)
         and any(
             version.is_selected(*selection)
             and version.name[2].startswith(prefix)
-            and not lives.isdisjoint(version.read_through[:-1])
+            and not generations.isdisjoint(version.read_through[:-1])
             for version in versions
         )
     ]
@@ -75,35 +75,35 @@ def _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix):
         versions += _later_erasures(model, versions, commit_ts, prefix)
     else:
         versions = [
-            one
-            for one in model.versions
-            if namespace is None or (one.name[0] == namespace and one.name[1][:1] != "\x00")
+            version
+            for version in model.versions
+            if namespace is None or (version.name[0] == namespace and version.name[1][:1] != "\x00")
         ]
-    return [one for one in versions if one.commit_ts == commit_ts and one.told]
+    return [version for version in versions if version.commit_ts == commit_ts and version.in_event]
 
 
 def versions(model, name, start_ts, end_ts, last):
     """(record, writer, txn id, metadata) of each version in the range, the oldest first."""
-    found = []
-    for one in model.history(name, min(end_ts, last), last):
-        if one.commit_ts >= start_ts:
-            made = model.commits[one.commit_ts - 1][2]
-            found.append((one.record(), one.name[1], made.txn_id, made.metadata))
-    return found
+    actual = []
+    for item in model.history(name, min(end_ts, last), last):
+        if item.commit_ts >= start_ts:
+            created = model.commits[item.commit_ts - 1][2]
+            actual.append((item.record(), item.name[1], created.txn_id, created.metadata))
+    return actual
 
 
 def blame(model, namespace, agent_id, prefix, at, last):
     """Of each live key: its last version and that of each field, as (field, version, writer)."""
-    told = []
+    observed = []
     for record in model.scan(namespace, agent_id, prefix, at, last):
         set_by, fields = {}, {}
-        for one in model.of((namespace, agent_id, record.key), at, last):
-            before, fields = fields, _fields(one)
+        for item in model.of((namespace, agent_id, record.key), at, last):
+            before, fields = fields, _fields(item)
             for field in fields:
                 if field not in before or before[field] != fields[field]:
-                    set_by[field] = (one.version, one.name[1])
-        told.append((record, [(field, *set_by[field]) for field in fields]))
-    return told
+                    set_by[field] = (item.version, item.name[1])
+        observed.append((record, [(field, *set_by[field]) for field in fields]))
+    return observed
 
 
 def _fields(version):
@@ -116,42 +116,42 @@ def _fields(version):
 def explain(model, name, at, last):
     """{commit_ts: (distance, reads)} of all causes of the key, found by brute force."""
     start = model.get(name, at, last)
-    found = {}
+    actual = {}
     here, distance = {start.commit_ts} if start else set(), 0
     while here:
         beyond = set()
         for commit_ts in here:
             reads = _reads(model, commit_ts)
-            found[commit_ts] = (distance, reads)
+            actual[commit_ts] = (distance, reads)
             beyond |= {read[4] for read in reads} | set(
                 model.commits[commit_ts - 1][2].metadata.caused_by
             )
-        here, distance = beyond - set(found) - {0}, distance + 1
-    return found
+        here, distance = beyond - set(actual) - {0}, distance + 1
+    return actual
 
 
 def _reads(model, commit_ts):
-    found = []
-    for asked in model.commits[commit_ts - 1][2].preconditions:
-        name = (asked.namespace, asked.agent_id, asked.key)
-        if asked.expectation != Expectation.VERSION or "\x00" in (name[1][:1], name[2][:1]):
+    actual = []
+    for request in model.commits[commit_ts - 1][2].preconditions:
+        name = (request.namespace, request.agent_id, request.key)
+        if request.expectation != Expectation.VERSION or "\x00" in (name[1][:1], name[2][:1]):
             continue
-        made = model.get(name, commit_ts - 1) if asked.number else None
-        found.append((*name, asked.number, made.commit_ts if made else 0))
-    for one in model.commits[commit_ts - 1][2].ranges:
-        agent = (one.namespace, one.agent_id)
-        records = model.scan(*agent, one.prefix, one.commit_ts)
-        found += [
+        created = model.get(name, commit_ts - 1) if request.number else None
+        actual.append((*name, request.number, created.commit_ts if created else 0))
+    for item in model.commits[commit_ts - 1][2].ranges:
+        agent = (item.namespace, item.agent_id)
+        records = model.scan(*agent, item.prefix, item.commit_ts)
+        actual += [
             (*agent, record.key, record.version, record.commit_ts)
-            for record in (reversed(records) if one.reverse else records)
-            if is_read(one, record.key)
+            for record in (reversed(records) if item.reverse else records)
+            if is_read(item, record.key)
         ]
-    return found
+    return actual
 
 
-def diff(model, namespace, one, a, other, b, prefix, last):
+def diff(model, namespace, item, a, other, b, prefix, last):
     """(key, record or None, record or None) of each key whose value differs."""
-    here = {record.key: record for record in model.scan(namespace, one, prefix, a, last)}
+    here = {record.key: record for record in model.scan(namespace, item, prefix, a, last)}
     there = {record.key: record for record in model.scan(namespace, other, prefix, b, last)}
     return [
         (key, here.get(key), there.get(key))

@@ -10,7 +10,7 @@ from statehouse_server.core.model import Committed, Kind
 
 from tests.oracle import merge_model
 from tests.oracle.model import Model
-from tests.oracle.model_refusals import refusal
+from tests.oracle.model_rejections import rejection
 from tests.oracle.writing import transaction
 
 NAMESPACE = "default"
@@ -47,9 +47,9 @@ class SdkModel(Model):
 
     def commit(self, *operations, preconditions=()):
         """Returns `Committed`, a tuple of conflicts, or the `Reason` for a rejection."""
-        made = transaction(*operations, sequence=1, preconditions=preconditions)
+        txn = transaction(*operations, sequence=1, preconditions=preconditions)
         first = len(self.versions)
-        result = refusal(self, made) or self._commit(made, 0)
+        result = rejection(self, txn) or self._commit(txn, 0)
         if isinstance(result, Committed):
             self._track_ttls(operations, result)
             for version in self.versions[first:]:
@@ -58,7 +58,7 @@ class SdkModel(Model):
 
     def rejection(self, *operations):
         """The `Reason` why these operations would be rejected; None if they would commit."""
-        return refusal(self, transaction(*operations, sequence=1))
+        return rejection(self, transaction(*operations, sequence=1))
 
     def _track_ttls(self, operations, committed):
         results = {result.index: result for result in committed.results}
@@ -74,26 +74,30 @@ class SdkModel(Model):
             system_records.is_system_record(agent, key) and key != system_records.FORK
         ):
             return
-        life = self.generation(agent)
+        generation = self.generation(agent)
         if key == system_records.FORK:
-            cells = self._cells_at(self.generation(*life.fork), life.fork[1])
+            cells = self._cells_at(self.generation(*generation.fork), generation.fork[1])
         else:
-            cells = self._cells_at(life, self.commit_ts)
+            cells = self._cells_at(generation, self.commit_ts)
             self.written[identity(version)] = value_of(version)
             cells.write(key, len(self.changes), value_of(version))
             self.changes.append(cells.cell(key))
-        self.cells.setdefault(life, []).append((self.commit_ts, cells))
+        self.cells.setdefault(generation, []).append((self.commit_ts, cells))
 
     # -- Reading
 
     def generation(self, agent, at=None):
-        return self.life(NAMESPACE, agent, self.commit_ts if at is None else at)
+        return self.generation_at(NAMESPACE, agent, self.commit_ts if at is None else at)
 
     def generations(self, agent):
-        return [life for life in self.lives.get((NAMESPACE, agent), []) if life.begun]
+        return [
+            generation
+            for generation in self.generations_by_agent.get((NAMESPACE, agent), [])
+            if generation.begun
+        ]
 
     def exists(self, agent):
-        return self.lives_now(NAMESPACE, agent)
+        return self.current_generations(NAMESPACE, agent)
 
     def record(self, agent, key, at=None):
         at = self.commit_ts if at is None else at
@@ -110,38 +114,53 @@ class SdkModel(Model):
         record = self.record(agent, key, at)
         return bool(record and record.erased)
 
-    def ancestry(self, life):
+    def ancestry(self, generation):
         """The generation itself, then those that it descends from."""
-        return [life, *self.ancestry(self.generation(*life.fork))] if life.fork else [life]
+        return (
+            [generation, *self.ancestry(self.generation(*generation.fork))]
+            if generation.fork
+            else [generation]
+        )
 
     def descendants(self, agent):
         """The generations that descend from any generation of a name."""
         own = set(self.generations(agent))
-        lives = chain.from_iterable(self.lives.values())
-        return [life for life in lives if not own.isdisjoint(self.ancestry(life)[1:])]
+        generations = chain.from_iterable(self.generations_by_agent.values())
+        return [
+            generation
+            for generation in generations
+            if not own.isdisjoint(self.ancestry(generation)[1:])
+        ]
 
     def was_erased(self, key, value):
         """Whether this value of a key was erased anywhere."""
-        lives = chain.from_iterable(self.lives.values())
-        versions = chain.from_iterable(life.versions for life in lives)
+        generations = chain.from_iterable(self.generations_by_agent.values())
+        versions = chain.from_iterable(generation.versions for generation in generations)
         return any(
             v.erased and (v.name[2], self.written[identity(v)]) == (key, value) for v in versions
         )
 
-    def name_of(self, life):
-        return next(name[1] for name, lives in self.lives.items() if life in lives)
+    def name_of(self, generation):
+        return next(
+            name[1]
+            for name, generations in self.generations_by_agent.items()
+            if generation in generations
+        )
 
     def reachable(self, agent):
         """The versions that any generation of a name wrote or inherited."""
-        return list(chain.from_iterable(life.versions for life in self.generations(agent)))
+        return list(
+            chain.from_iterable(generation.versions for generation in self.generations(agent))
+        )
 
     def leases(self, agent):
         """The commit_ts at which each held lease was taken, by name. Forks inherit none."""
-        life = self.generation(agent)
+        generation = self.generation(agent)
         latest = {
             version.name[2].removeprefix(system_records.LEASE): version
-            for version in life.versions
-            if version.name[2].startswith(system_records.LEASE) and version.commit_ts >= life.begun
+            for version in generation.versions
+            if version.name[2].startswith(system_records.LEASE)
+            and version.commit_ts >= generation.begun
         }
         return {name: version.commit_ts for name, version in latest.items() if version.kind}
 
@@ -166,12 +185,16 @@ class SdkModel(Model):
     def allow_trimming(self):
         """Notes the versions that the rules need not keep, now that `horizon` is a day ago."""
         rules = self.rules()
-        for (namespace, agent), lives in self.lives.items():
+        for (namespace, agent), generations in self.generations_by_agent.items():
             if namespace != NAMESPACE or agent == system_records.RULES:
                 continue
-            for life, successor in zip(lives, [*lives[1:], None], strict=True):
+            for generation, successor in zip(generations, [*generations[1:], None], strict=True):
                 removed_at = successor.after if successor else 0
-                own = [version for version in life.versions if version.commit_ts >= life.begun]
+                own = [
+                    version
+                    for version in generation.versions
+                    if version.commit_ts >= generation.begun
+                ]
                 for version in own:
                     rule = next((rule for rule in rules if rule.holds(*version.name[1:])), None)
                     if (
@@ -189,7 +212,7 @@ class SdkModel(Model):
 
     def may_be_trimmed(self, agent, at):
         """Whether a read of the agent at this point may raise TrimmedError."""
-        life = self.generation(agent, at)
+        generation = self.generation(agent, at)
         labels = self.labels(NAMESPACE, agent, self.commit_ts)
         # The label of a merge names a point of its source.
         own = [label for label in labels if not label.name.startswith("merged")]
@@ -198,9 +221,9 @@ class SdkModel(Model):
         ):
             return False
         # The engine knows up to where it has trimmed a name, but not which keys.
-        ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(life)[1:]}
+        ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(generation)[1:]}
         # A fork that was removed by yesterday no longer keeps what it inherited.
-        is_released = at < self.horizon and self.generation(agent, self.horizon) is not life
+        is_released = at < self.horizon and self.generation(agent, self.horizon) is not generation
         return any(
             (name in ancestors and is_released) or (name in {agent, *ancestors} and at < end)
             for (name, *_), end in self.trimmable.items()
@@ -208,10 +231,10 @@ class SdkModel(Model):
 
     # -- Merges
 
-    def _cells_at(self, life, at):
-        if at < life.begun and life.fork:
-            return self._cells_at(self.generation(*life.fork), min(at, life.fork[1]))
-        states = [cells for commit_ts, cells in self.cells.get(life, []) if commit_ts <= at]
+    def _cells_at(self, generation, at):
+        if at < generation.begun and generation.fork:
+            return self._cells_at(self.generation(*generation.fork), min(at, generation.fork[1]))
+        states = [cells for commit_ts, cells in self.cells.get(generation, []) if commit_ts <= at]
         return states[-1].copy() if states else merge_model.Agent()
 
     def merge_bases(self, source, target, key):
@@ -223,13 +246,13 @@ class SdkModel(Model):
 
     def contained(self, agent):
         """The generations whose changes may have reached the agent, by forks and merges."""
-        found, pending = set(), [self.generation(agent)]
+        actual, pending = set(), [self.generation(agent)]
         while pending:
-            if (life := pending.pop()) not in found:
-                found.add(life)
-                pending += self.ancestry(life)
-                pending += [source for source, target in self.merges if target is life]
-        return found
+            if (generation := pending.pop()) not in actual:
+                actual.add(generation)
+                pending += self.ancestry(generation)
+                pending += [source for source, target in self.merges if target is generation]
+        return actual
 
     def note_merge(self, source, target, prefix):
         """The last commit was a merge: the target has now seen what the source had."""

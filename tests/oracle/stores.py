@@ -38,9 +38,9 @@ class OnRocksDB:
     def apply(self, *groups):
         """Applies groups as one batch; returns the results of each."""
         entries = []
-        for one in groups:
+        for log_group in groups:
             self.index += 1
-            payload = codec.encode_group(one)
+            payload = codec.encode_group(log_group)
             entries.append(Entry(self.index, 1, payload))
         return self.store.apply(entries, Position(self.index, 1), None)
 

@@ -167,12 +167,12 @@ class Histories(RuleBasedStateMachine):
 
     @rule(groups=st.lists(st.tuples(st.lists(attempts, max_size=4), steps_us), max_size=3))
     def commit(self, groups):
-        self._apply([([self._sent_now(*one) for one in tried], step) for tried, step in groups])
+        self._apply([([self._sent_now(*item) for item in tried], step) for tried, step in groups])
 
-    def _sent_now(self, made, acknowledged):
-        number, born_at = self.clients[int.from_bytes(made.client_id, "big")]
-        made = structs.replace(made, client_id=client_id(number))
-        self.sent.append((made, born_at, acknowledged))
+    def _sent_now(self, created, acknowledged):
+        number, born_at = self.clients[int.from_bytes(created.client_id, "big")]
+        created = structs.replace(created, client_id=client_id(number))
+        self.sent.append((created, born_at, acknowledged))
         return self.sent[-1]
 
     @rule(data=st.data(), step_us=steps_us)
@@ -186,18 +186,18 @@ class Histories(RuleBasedStateMachine):
         for tried, step_us in groups:
             self.clock_us += step_us
             encoded = [
-                submission(made, born_at=born_at, acknowledged=done)
-                for made, born_at, done in tried
+                submission(created, born_at=born_at, acknowledged=done)
+                for created, born_at, done in tried
             ]
             expected.append(self.model.apply(tried, self.clock_us))
             self.index += 1
             memory_groups.append(group(*encoded, at_us=self.clock_us))
             entries.append(Entry(self.index, 1, codec.encode_group(memory_groups[-1])))
-        answers = self.store.apply(entries, Position(self.index, 1), None)
+        results = self.store.apply(entries, Position(self.index, 1), None)
         # The same log in different batches must produce the same rows.
-        one_by_one = [self.memory.apply(one)[0] for one in memory_groups]
-        assert answers == one_by_one
-        assert [[_observed(answer) for answer in one] for one in answers] == expected
+        one_by_one = [self.memory.apply(item)[0] for item in memory_groups]
+        assert results == one_by_one
+        assert [[_observed(result) for result in item] for item in results] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()
 
@@ -249,12 +249,12 @@ class Histories(RuleBasedStateMachine):
         assert view.commit_ts == last
         assert list(view.namespaces()) == model.namespaces(last)
         for at in {None, 0, last // 2, last}:
-            moment = last if at is None else at
+            point = last if at is None else at
             for name in NAMES[:: 1 + last % 3]:
-                assert view.get(*name, at) == model.get(name, moment)
+                assert view.get(*name, at) == model.get(name, point)
             for namespace, agent in itertools.product(NAMESPACES, AGENTS):
                 for prefix in PREFIXES:
-                    records = model.scan(namespace, agent, prefix, moment)
+                    records = model.scan(namespace, agent, prefix, point)
                     assert list(view.scan(namespace, agent, prefix, at)) == records
                     keys = [record.key for record in records]
                     assert list(view.keys(namespace, agent, prefix, at)) == keys
@@ -287,17 +287,22 @@ class Histories(RuleBasedStateMachine):
                 assert view.resolve_time(near) == model.resolve_time(near, last)
 
 
-def _observed(answer):
-    if isinstance(answer, Committed):
-        return answer
-    is_conflict = answer.reason == Reason.CONFLICT and answer.conflicts
-    return answer.conflicts if is_conflict else Reason(answer.reason)
+def _observed(result):
+    if isinstance(result, Committed):
+        return result
+    is_conflict = result.reason == Reason.CONFLICT and result.conflicts
+    return result.conflicts if is_conflict else Reason(result.reason)
 
 
 def _shown(event):
     operations = [
-        ((told.namespace, told.agent_id, told.key), told.version, told.kind, told.value)
-        for told in event.operations
+        (
+            (observed.namespace, observed.agent_id, observed.key),
+            observed.version,
+            observed.kind,
+            observed.value,
+        )
+        for observed in event.operations
     ]
     return event.commit_ts, event.committed_at_us, event.txn_id, operations
 

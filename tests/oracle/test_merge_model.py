@@ -91,7 +91,9 @@ class History:
         for key in keys:
             one, other = source.cell(key), target.cell(key)
             if is_conflict(one, other) and key not in reported:
-                assert self.is_left_as_it_was(one, other), f"{key} of {names}: nobody was asked"
+                assert self.is_left_as_it_was(one, other), (
+                    f"{key} of {names}: no conflict was raised"
+                )
         decision = self.random.choice(["source", "target"])
         await self.client.merge(*names, strategy=decision, **how)
         for key in keys:
@@ -106,10 +108,10 @@ class History:
         self.merges += 1
         self.conflicts += bool(reported)
 
-    def is_left_as_it_was(self, one, other):
+    def is_left_as_it_was(self, item, other):
         """Whether a side created a key and deleted it again, which is no change."""
-        common = max(one.seen & other.seen)
-        return common in self.deletions and DELETED in (one.value, other.value)
+        common = max(item.seen & other.seen)
+        return common in self.deletions and DELETED in (item.value, other.value)
 
     async def check(self):
         for name, agent in self.agents.items():
@@ -199,7 +201,7 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
             await client.put("branch", "later", 2)
             await client.merge("branch", "main")
             held = (await client.snapshot("main")).records
-            assert {key: one.value for key, one in held.items()} == {
+            assert {key: item.value for key, item in held.items()} == {
                 "k": "new",
                 "merged": 1,
                 "later": 2,
@@ -213,9 +215,7 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
-def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(
-    tmp_path, is_trimmed
-):
+def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_path, is_trimmed):
     async def scenario():
         clock = Clock()
         async with serving(tmp_path, clock) as served, AsyncStatehouse(served.address) as client:
@@ -237,7 +237,7 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(
                 await client.set_retention(versions=1)
                 await clock.trim(served, client)
             merge = await client.merge("source", "target")
-            assert [one.key for one in merge.written] == ["later"]
+            assert [item.key for item in merge.written] == ["later"]
 
     run(scenario)
 

@@ -41,12 +41,12 @@ class Twins:
         self.groups = []
 
     def commit(self, *operations):
-        one = group(self.writer.submit(*operations), at_us=self.now_us)
-        (answer,), (true,) = self.apply(one), self.whole.apply(one)[0]
-        assert answer == true
-        assert isinstance(answer, Committed), answer
+        item = group(self.writer.submit(*operations), at_us=self.now_us)
+        (result,), (true,) = self.apply(item), self.whole.apply(item)[0]
+        assert result == true
+        assert isinstance(result, Committed), result
         self.times.append(self.now_us)
-        return answer.commit_ts
+        return result.commit_ts
 
     def step(self):
         choose = self.random.random
@@ -83,7 +83,7 @@ class Twins:
 
     def label(self, agent, name, point):
         with self.whole.view() as view:
-            if not agent_lives(view, agent):
+            if not agent_generations(view, agent):
                 return
             exists = view.label("default", agent, name) is not None
         if point == 0 and not exists:
@@ -115,23 +115,25 @@ class Twins:
         """
         probe = Writer(99 + self.writer.sequence).submit(operation)
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
-        (answer,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
+        (result,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
         agent = operation.agent_id
-        one = system_records.decode_system_record(
+        item = system_records.decode_system_record(
             agent, operation.key, operation.kind, operation.value
         )
-        named = one.parent_id if isinstance(one, Fork) else agent
+        named = item.parent_id if isinstance(item, Fork) else agent
         with self.store.view() as view:
-            held = [read(view, named, key, one.commit_ts) for key in KEYS] if one.commit_ts else []
-        if isinstance(answer, Committed):
+            held = (
+                [read(view, named, key, item.commit_ts) for key in KEYS] if item.commit_ts else []
+            )
+        if isinstance(result, Committed):
             assert GONE not in held
             return True
-        assert answer.reason == Reason.TRIMMED
+        assert result.reason == Reason.TRIMMED
         return False
 
     def remove(self, agent):
         with self.whole.view() as view:
-            if not agent_lives(view, agent):
+            if not agent_generations(view, agent):
                 return
         self.commit(mark(Removal(), agent=agent))
 
@@ -151,9 +153,9 @@ class Twins:
             self.apply(group(at_us=self.now_us, trims=True))
             self.whole.apply(group(at_us=self.now_us))
 
-    def apply(self, one):
-        self.groups.append(one)
-        return self.store.apply(one)[0]
+    def apply(self, item):
+        self.groups.append(item)
+        return self.store.apply(item)[0]
 
     # -- Invariants
 
@@ -204,16 +206,16 @@ class Twins:
         for scope in [(), ("default",), *[("default", agent) for agent in self.agents]]:
             every = {event.commit_ts: event for event in true.events(*scope) if event}
             for first in [1, last // 2, last - 3]:
-                asked = [one for ts, one in every.items() if ts >= first]
+                request = [item for ts, item in every.items() if ts >= first]
                 names = scope if len(scope) == 2 else (*scope, *[None] * (2 - len(scope)))
                 got = attempt(
                     lambda names=names, first=first: [
-                        one for one in view.events(*names, max(first, 1), complete=True) if one
+                        item for item in view.events(*names, max(first, 1), complete=True) if item
                     ]
                 )
-                assert got in (asked, GONE)
-            backward = [one.commit_ts for one in view.events(*names, newest_first=True) if one]
-            left = [one.commit_ts for one in view.events(*names, read_ahead=5) if one]
+                assert got in (request, GONE)
+            backward = [item.commit_ts for item in view.events(*names, newest_first=True) if item]
+            left = [item.commit_ts for item in view.events(*names, read_ahead=5) if item]
             assert left == backward[::-1]
             assert set(left) <= set(every)
         through, previous = 0, bytes(32)
@@ -244,10 +246,10 @@ class Twins:
 
 
 def events(view, namespace, agent, first):
-    return [one for one in view.events(namespace, agent, first, complete=True) if one]
+    return [event for event in view.events(namespace, agent, first, complete=True) if event]
 
 
-def agent_lives(view, agent):
+def agent_generations(view, agent):
     return any(row.agent_id == agent for row in view.agents("default"))
 
 

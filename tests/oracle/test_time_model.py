@@ -93,37 +93,37 @@ class Model:
             for key, ttl_us in writes
         ]
         claim = self.held.get((agent, ""))
-        asked = []
+        request = []
         if proof != "no proof":
             token = (claim.commit_ts if claim else 0) + (proof == "old proof")
-            asked = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
+            request = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
         is_free = all(key.startswith("inbox/") for key, _ in writes)
-        if proof == "old proof" or (claim is None if asked else claim and not is_free):
-            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=asked)
-        answer = self._committed(*operations, preconditions=asked)
+        if proof == "old proof" or (claim is None if request else claim and not is_free):
+            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=request)
+        result = self._committed(*operations, preconditions=request)
         self.begun.add(agent)
         for key, ttl_us in writes:
             self.values.pop((agent, key), None)
             if ttl_us is not None:
                 due_us = self.time_us + ttl_us if ttl_us else None
                 self.values[agent, key] = Value(self.commit_ts, due_us)
-        return answer
+        return result
 
     def _acquire(self, lease):
         taken = _taken(lease)
         if lease in self.held:
             return self._rejected(Reason.LEASE_HELD, taken)
-        answer = self._committed(taken)
+        result = self._committed(taken)
         self._begin(lease)
-        return answer
+        return result
 
     def _transfer(self, lease):
         operations = _returned(lease), _taken(lease)
         if lease not in self.held:
             return self._rejected(_lost(lease), *operations)
-        answer = self._committed(*operations)
+        result = self._committed(*operations)
         self._begin(lease)
-        return answer
+        return result
 
     def _acquire_and_release(self, lease):
         operations = _taken(lease), _returned(lease)
@@ -150,12 +150,17 @@ class Model:
         return self.writer.submit(renewal), None
 
     def _expire(self, which):
-        asked = [self.expirations, self.expirations[-1:], self.expirations[::2], self.expirations[-2:] * 2][which]
-        if not asked:
+        request = [
+            self.expirations,
+            self.expirations[-1:],
+            self.expirations[::2],
+            self.expirations[-2:] * 2,
+        ][which]
+        if not request:
             return self._committed()
         before = len(self.values) + len(self.held)
-        for ending in asked:
-            (_, agent, name), number = names(ending.key), ending.number
+        for expiration in request:
+            (_, agent, name), number = names(expiration.key), expiration.number
             if name.startswith(system_records.LEASE):
                 held = self.held.get((agent, name.removeprefix(system_records.LEASE)))
                 if held is not None and held.renewed_at == number:
@@ -165,7 +170,7 @@ class Model:
                 if value is not None and value.due_us == number <= self.time_us:
                     del self.values[agent, name]
         self.commit_ts += len(self.values) + len(self.held) < before
-        return codec.encode_submission(Submission(0, 0, b"", "", tuple(asked))), None
+        return codec.encode_submission(Submission(0, 0, b"", "", tuple(request))), None
 
     def _fork(self, parent):
         name = AGENTS[parent == AGENTS[0]]
@@ -177,7 +182,9 @@ class Model:
         if parent not in self.begun:
             return self._rejected(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
-        self.values.update({(name, key): Value(one.commit_ts, None) for key, one in copied.items()})
+        self.values.update(
+            {(name, key): Value(item.commit_ts, None) for key, item in copied.items()}
+        )
         self.begun.add(name)
         return self._committed(fork)
 
@@ -191,10 +198,10 @@ class Model:
         for things in (self.values, self.held):
             for name in [name for name in things if name[0] == agent]:
                 del things[name]
-        asked = []
+        request = []
         if claim:
-            asked = [expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
-        return self._committed(removal, preconditions=asked)
+            request = [expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
+        return self._committed(removal, preconditions=request)
 
     def _begin(self, lease, commit_ts=None):
         self.held[lease] = Held(commit_ts or self.commit_ts, self.index)
@@ -224,13 +231,13 @@ def test_expirations_match_the_model(history):
         model.expirations += _expirations(store)
         model.begin_group(clock_us)
         submissions, expected = [], []
-        for one in tried:
-            submission, reason = model.step(*one)
+        for item in tried:
+            submission, reason = model.step(*item)
             submissions.append(submission)
             expected.append(reason)
         groups.append(group(*submissions, at_us=clock_us))
-        (answers,) = store.apply(groups[-1])
-        assert [_reason(answer) for answer in answers] == expected
+        (results,) = store.apply(groups[-1])
+        assert [_reason(result) for result in results] == expected
         _compare(model, store)
     at_once = MemoryStore()
     at_once.apply(*groups)
@@ -245,8 +252,8 @@ def _expirations(store):
         yield Expiration(key[8:], int.from_bytes(key[:8], "big"))
 
 
-def _reason(answer):
-    return None if isinstance(answer, Committed) else Reason(answer.reason)
+def _reason(result):
+    return None if isinstance(result, Committed) else Reason(result.reason)
 
 
 def _compare(model, store):
@@ -261,10 +268,10 @@ def _compare(model, store):
         names(key)[1:]: decode_lease(row) for key, row in store.rows.tables[Table.LEASES].items()
     }
     held = {
-        (one.agent_id, one.name): Held(
-            one.commit_ts, rows[one.agent_id, system_records.LEASE + one.name].renewed_at
+        (lease.agent_id, lease.name): Held(
+            lease.commit_ts, rows[lease.agent_id, system_records.LEASE + lease.name].renewed_at
         )
-        for one in view.leases("default")
+        for lease in view.leases("default")
     }
     assert held == model.held
     assert head.claims == sum(not name for _, name in held)

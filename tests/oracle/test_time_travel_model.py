@@ -117,16 +117,16 @@ class LogGenerator:
 
     def _group(self):
         self.clock_us += 1000
-        made, answers = [], []
+        created, results = [], []
         self.erases = False
         for _ in self._some(6):
             if self.erases:
                 break
-            made.append(self._transaction())
+            created.append(self._transaction())
             # Each one is generated from the state after the previous ones.
-            answers += self.model.apply([(made[-1], 0, 0)], self.clock_us)
-            self.erases = made[-1].operations[0].key == ERASED
-        return self.clock_us, made, answers
+            results += self.model.apply([(created[-1], 0, 0)], self.clock_us)
+            self.erases = created[-1].operations[0].key == ERASED
+        return self.clock_us, created, results
 
     def _some(self, most):
         return range(self.random.randint(1, most))
@@ -140,24 +140,24 @@ class LogGenerator:
         return max(1, self.model.commit_ts - back)
 
     def _agents(self, namespace):
-        return [one for where, one in self.model.lives if where == namespace]
+        return [item for where, item in self.model.generations_by_agent if where == namespace]
 
     def _transaction(self):
         self.sequence += 1
         namespace = self._pick("default", *NAMESPACES)
         agent = self._pick("a", *AGENTS, *self._agents(namespace) * 3)
         agent = "a" if agent == CURSORS else agent
-        asked = []
+        request = []
         if self._pick(True, False):
             key = self._pick(*KEYS)
             last = self.model.get((namespace, agent, key), self.model.commit_ts)
             number = self._pick(0, *[0 if last is None else last.version] * 5)
-            asked = [version_is(key, number, namespace=namespace, agent=agent)]
+            request = [version_is(key, number, namespace=namespace, agent=agent)]
         causes = {self._near() for _ in range(self._pick(0, 0, 1, 2)) if self.model.commit_ts}
         return transaction(
             *self._operations(namespace, agent),
             sequence=self.sequence,
-            preconditions=asked,
+            preconditions=request,
             ranges=self._ranges(namespace, agent),
             metadata=Metadata(run_id=self._pick("", "r", "r\x00"), caused_by=tuple(causes)),
             txn_id=f"t{self.sequence}",
@@ -177,29 +177,29 @@ class LogGenerator:
 
     def _operations(self, namespace, agent):
         names = {"namespace": namespace, "agent": agent}
-        what = self._pick(
+        subject = self._pick(
             *["write"] * 5, "label", "cursor", "raw", "remove", "erase", *["fork"] * 4
         )
-        if what == "fork" and self.model.commit_ts:
-            agents = [one for one in self._agents(namespace) if one != CURSORS]
-            new = self._pick(*[one for one in AGENTS if one not in agents] * 4, agent)
+        if subject == "fork" and self.model.commit_ts:
+            agents = [item for item in self._agents(namespace) if item != CURSORS]
+            new = self._pick(*[item for item in AGENTS if item not in agents] * 4, agent)
             parent = self._pick(*agents * 3, *agents[-1:] * 12, "nobody")
             return [mark(Fork(parent, self._near()), namespace=namespace, agent=new)]
-        if what == "remove":
+        if subject == "remove":
             return [mark(Removal(), **names)]
-        if what == "erase":
+        if subject == "erase":
             before = self._pick(0, 0, self._near())
             scope = self._pick({"key": self._pick(*KEYS)}, {"prefix": "k"}, {})
             if not (scope or before) and self.sequence % 2:
                 return [mark(Erasure(), **names), mark(Removal(), **names)]
             return [mark(Erasure(**scope, before=before), **names)]
-        if what == "label":
+        if subject == "label":
             point = self._pick(0, OWN_COMMIT, *[self._near()] * 3)
             first = mark(Label(self._pick(*LABELS), point), **names)
-        elif what == "cursor":
+        elif subject == "cursor":
             cursor = Cursor(self._pick(*LABELS), self._near(), "a", "k", self._pick(False, True))
             first = mark(cursor, **names)
-        elif what == "raw":
+        elif subject == "raw":
             first = write(self._pick(*KEYS), b'{"x":1}', kind=Kind.BYTES, **names)
         else:
             first = write(self._pick(*KEYS), self._pick(*VALUES), **names)
@@ -213,11 +213,12 @@ def compare_log(seed, store):
     generator, one_by_one, views = LogGenerator(seed), MemoryStore(), []
     for batch in generator.batches():
         groups = [
-            group(*[submission(one) for one in made], at_us=at_us) for at_us, made, _ in batch
+            group(*[submission(item) for item in created], at_us=at_us)
+            for at_us, created, _ in batch
         ]
-        answers = store.apply(*groups)
-        assert answers == [one_by_one.apply(one)[0] for one in groups]
-        assert [[_told(answer) for answer in one] for one in answers] == [
+        results = store.apply(*groups)
+        assert results == [one_by_one.apply(item)[0] for item in groups]
+        assert [[_told(result) for result in item] for item in results] == [
             expected for _, _, expected in batch
         ]
         while one_by_one.head.erasures:
@@ -273,15 +274,15 @@ def compare_namespace(view, model, last, namespace):
     cursors = model.cursors(namespace, last)
     assert list(view.cursors(namespace)) == cursors
     for name in LABELS:
-        found = view.cursor(namespace, name)
-        assert found == next((row for row in cursors if row.name == name), found)
-        assert found is None or found.exists == (found in cursors)
+        actual = view.cursor(namespace, name)
+        assert actual == next((row for row in cursors if row.name == name), actual)
+        assert actual is None or actual.exists == (actual in cursors)
         versions = model.of((namespace, CURSORS, name), last)
-        assert (0 if found is None else found.version) == len(versions)
-    for (one, other), prefix in itertools.product(itertools.product(AGENTS, AGENTS), ("", "k")):
+        assert (0 if actual is None else actual.version) == len(versions)
+    for (item, other), prefix in itertools.product(itertools.product(AGENTS, AGENTS), ("", "k")):
         for a, b in ((last, last), (last // 2, last), (last, 0)):
-            rows = view.diff(namespace, one, a, other, b, prefix)
-            expected = model_history.diff(model, namespace, one, a, other, b, prefix, last)
+            rows = view.diff(namespace, item, a, other, b, prefix)
+            expected = model_history.diff(model, namespace, item, a, other, b, prefix, last)
             assert [(row.key, row.a, row.b) for row in rows] == expected
 
 
@@ -296,20 +297,20 @@ def compare_agent_history(view, model, last, namespace, agent):
                 assert shown == (expected[::-1] if newest_first else expected)
         for at in (last, last // 2):
             expected = model_history.explain(model, name, at, last)
-            found = list(view.explain(*name, at))
+            actual = list(view.explain(*name, at))
             assert {
                 row.event.commit_ts: (row.distance, [_read(read) for read in row.reads])
-                for row in found
+                for row in actual
             } == expected
-            order = [(row.distance, -row.event.commit_ts) for row in found]
+            order = [(row.distance, -row.event.commit_ts) for row in actual]
             assert order == sorted(order)
-            assert list(view.explain(*name, at, limit=2)) == found[:2]
+            assert list(view.explain(*name, at, limit=2)) == actual[:2]
     for at, prefix in itertools.product((last, last // 2), ("", "k")):
         expected = model_history.blame(model, namespace, agent, prefix, at, last)
-        told = list(view.blame(namespace, agent, prefix, at, fields=True))
-        assert [_blamed(row) for row in told] == expected
+        observed = list(view.blame(namespace, agent, prefix, at, fields=True))
+        assert [_blamed(row) for row in observed] == expected
         plain = list(view.blame(namespace, agent, prefix, at))
-        assert [row.last for row in plain] == [row.last for row in told]
+        assert [row.last for row in plain] == [row.last for row in observed]
 
 
 def compare_events(view, model, last):
@@ -333,7 +334,7 @@ def _read(read):
 
 
 def _blamed(row):
-    fields = [(told.field, told.version, told.agent_id) for told in row.fields]
+    fields = [(observed.field, observed.version, observed.agent_id) for observed in row.fields]
     return row.last.record, fields
 
 
@@ -369,20 +370,22 @@ def test_generated_logs_cover_the_interesting_cases():
     for seed in range(40):
         generator = LogGenerator(seed)
         for batch in generator.batches():
-            answers = [answer for _, _, answers in batch for answer in answers]
-            met.update(one if isinstance(one, Reason) else type(one).__name__ for one in answers)
-            step = [one.commit_ts for one in answers if isinstance(one, Committed)]
-            for life in itertools.chain(*generator.model.lives.values()):
-                is_new = life.begun in step and life.fork and life.fork[1] in step
+            results = [result for _, _, results in batch for result in results]
+            met.update(
+                item if isinstance(item, Reason) else type(item).__name__ for item in results
+            )
+            step = [item.commit_ts for item in results if isinstance(item, Committed)]
+            for generation in itertools.chain(*generator.model.generations_by_agent.values()):
+                is_new = generation.begun in step and generation.fork and generation.fork[1] in step
                 met["fork of what the same step wrote"] += bool(is_new)
-                met["begun anew"] += life.after > 0 and life.begun > 0
+                met["name reused"] += generation.after > 0 and generation.begun > 0
         last = generator.model.commit_ts
         met["erased"] += len(generator.model.erased)
-        for namespace, agent in generator.model.lives:
+        for namespace, agent in generator.model.generations_by_agent:
             met[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
     assert met["Committed"] > 300, met
-    rare = "fork of what the same step wrote", "begun anew", "erased", (2, "deep"), (3, "deep")
-    assert min(met[one] for one in rare) > 5, met
+    rare = "fork of what the same step wrote", "name reused", "erased", (2, "deep"), (3, "deep")
+    assert min(met[item] for item in rare) > 5, met
     reasons = (Reason.FUTURE_POINT, Reason.LABEL_NOT_FOUND, Reason.AGENT_EXISTS)
     for reason in (*reasons, Reason.AGENT_NOT_FOUND, "tuple"):
         assert met[reason] > 3, met

@@ -62,8 +62,8 @@ def read_range(
     return KeyRange(namespace, agent, prefix, after, last, reverse, commit_ts)
 
 
-def mark(one, *, namespace="default", agent="a"):
-    return system_records.operation_of(namespace, agent, one)
+def mark(item, *, namespace="default", agent="a"):
+    return system_records.operation_of(namespace, agent, item)
 
 
 def transaction(
@@ -80,9 +80,9 @@ def transaction(
     )
 
 
-def submission(made, *, born_at=0, acknowledged=0):
+def submission(created, *, born_at=0, acknowledged=0):
     return codec.encode_submission(
-        Submission(born_at, acknowledged, codec.encode_transaction(made))
+        Submission(born_at, acknowledged, codec.encode_transaction(created))
     )
 
 
@@ -99,11 +99,11 @@ class Writer:
 
     def submit(self, *operations, preconditions=(), acknowledged=0, born_at=0, **more):
         self.sequence += 1
-        made = transaction(
+        txn = transaction(
             *operations,
             client=self.client,
             sequence=self.sequence,
             preconditions=preconditions,
             **more,
         )
-        return submission(made, born_at=born_at, acknowledged=acknowledged)
+        return submission(txn, born_at=born_at, acknowledged=acknowledged)

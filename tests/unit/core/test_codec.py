@@ -60,7 +60,7 @@ transactions = st.builds(
 )
 committed = st.builds(Committed, numbers, numbers, st.lists(numbers, max_size=3).map(tuple))
 conflicts = st.builds(Conflict, preconditions, numbers, numbers, st.booleans())
-refused = st.builds(Rejected, numbers, texts, st.lists(conflicts, max_size=2).map(tuple))
+rejections = st.builds(Rejected, numbers, texts, st.lists(conflicts, max_size=2).map(tuple))
 
 SEED = b"s" * 32
 
@@ -86,8 +86,8 @@ def test_transaction_round_trips(made):
 
 @given(numbers, numbers, raws)
 def test_submission_round_trips(born_at, acknowledged, raw):
-    made = Submission(born_at, acknowledged, raw)
-    assert codec.decode_submission(codec.encode_submission(made)) == made
+    submission = Submission(born_at, acknowledged, raw)
+    assert codec.decode_submission(codec.encode_submission(submission)) == submission
 
 
 @given(numbers, st.lists(raws))
@@ -104,19 +104,19 @@ def test_group_below_level_2_or_without_seed_is_rejected(group):
 
 @given(
     st.dictionaries(numbers, st.integers(1, 2**63 - 1)),
-    st.dictionaries(numbers, st.tuples(raws, refused)),
+    st.dictionaries(numbers, st.tuples(raws, rejections)),
 )
-def test_receipts_round_trip(committed_under, refused_with):
-    made = Receipts(committed_under, refused_with)
-    assert codec.decode_receipts(codec.encode_receipts(made)) == made
+def test_receipts_round_trip(committed, rejected):
+    receipts = Receipts(committed, rejected)
+    assert codec.decode_receipts(codec.encode_receipts(receipts)) == receipts
 
 
 def test_a_receipt_is_found_among_others():
     no = Rejected(1, "no")
-    made = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), no)})
-    assert made.get(3) == 7
-    assert made.get(4) is None
-    assert made.get(5) == (fingerprint(b"asked"), no)
+    receipts = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), no)})
+    assert receipts.get(3) == 7
+    assert receipts.get(4) is None
+    assert receipts.get(5) == (fingerprint(b"asked"), no)
 
 
 @given(numbers, numbers, st.dictionaries(raws, numbers))

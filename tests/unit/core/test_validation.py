@@ -12,7 +12,7 @@ from statehouse_server.core.system_records import Cursor, Fork, Label
 from tests.oracle.writing import mark, transaction, version_is, write
 
 
-def refusal(check, *arguments):
+def rejection(check, *arguments):
     with pytest.raises(RequestError) as caught:
         check(*arguments)
     return caught.value
@@ -43,7 +43,7 @@ def test_invalid_name_is_rejected_with_its_field(name, says):
         (("n", name, "k"), "agent_id"),
         (("n", "a", name), "key"),
     ):
-        failure = refusal(validation.check_names, *names)
+        failure = rejection(validation.check_names, *names)
         assert failure.reason is Reason.INVALID_ARGUMENT
         assert failure.message.startswith(field)
         assert says.replace("\\\\", "\\") in failure.message
@@ -51,7 +51,7 @@ def test_invalid_name_is_rejected_with_its_field(name, says):
 
 @pytest.mark.parametrize("name", ["a" * 1025, "é" * 513, "\U0001f600" * 257])
 def test_a_long_name_names_the_limit(name):
-    failure = refusal(validation.check_names, "n", "a", name)
+    failure = rejection(validation.check_names, "n", "a", name)
     assert failure.reason is Reason.TOO_LARGE
     assert (failure.limit.name, failure.limit.maximum) == ("name_bytes_max", 1024)
     assert failure.limit.actual == len(name.encode())
@@ -68,14 +68,14 @@ def test_a_long_name_names_the_limit(name):
     ],
 )
 def test_each_name_of_a_key_is_checked_separately(names, field):
-    failure = refusal(validation.check_names, *names)
+    failure = rejection(validation.check_names, *names)
     assert failure.message.startswith(field)
 
 
 def test_only_a_prefix_may_be_empty():
     validation.check_scope("n", "a", "")
-    assert refusal(validation.check_scope, "n", "", "").message.startswith("agent_id is empty")
-    assert refusal(validation.check_scope, "n", "a", "\n").message.startswith("prefix")
+    assert rejection(validation.check_scope, "n", "", "").message.startswith("agent_id is empty")
+    assert rejection(validation.check_scope, "n", "a", "\n").message.startswith("prefix")
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_json_passes(text):
     ],
 )
 def test_invalid_json_is_rejected(value):
-    failure = refusal(validation.check_value, Kind.JSON, value, "operations[3].value")
+    failure = rejection(validation.check_value, Kind.JSON, value, "operations[3].value")
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert failure.message.startswith("operations[3].value is not JSON")
 
@@ -108,7 +108,7 @@ def test_json_may_nest_as_deep_as_the_limit():
 
 @pytest.mark.parametrize("depth", [limits.JSON_DEPTH_MAX + 1, 5000, 500_000])
 def test_json_that_nests_deeper_names_the_limit(depth):
-    failure = refusal(validation.check_value, Kind.JSON, b"[" * depth + b"]" * depth)
+    failure = rejection(validation.check_value, Kind.JSON, b"[" * depth + b"]" * depth)
     assert failure.limit.name == "json_depth_max"
     assert failure.limit.actual == depth
 
@@ -119,16 +119,16 @@ def test_json_that_nests_deeper_names_the_limit(depth):
 )
 def test_hostile_text_is_checked_in_linear_time(value):
     began_s = time.monotonic()
-    refusal(validation.check_value, Kind.JSON, value)
+    rejection(validation.check_value, Kind.JSON, value)
     assert time.monotonic() - began_s < 20
 
 
 def test_values_have_a_kind_and_a_size():
     validation.check_value(Kind.BYTES, b"\xff" * limits.VALUE_BYTES_MAX)
-    failure = refusal(validation.check_value, Kind.BYTES, b"x" * (limits.VALUE_BYTES_MAX + 1))
+    failure = rejection(validation.check_value, Kind.BYTES, b"x" * (limits.VALUE_BYTES_MAX + 1))
     assert failure.limit.name == "value_bytes_max"
-    assert "kind 9" in refusal(validation.check_value, 9, b"").message
-    assert "deletes" in refusal(validation.check_value, Kind.TOMBSTONE, b"x").message
+    assert "kind 9" in rejection(validation.check_value, 9, b"").message
+    assert "deletes" in rejection(validation.check_value, Kind.TOMBSTONE, b"x").message
 
 
 def test_valid_transaction_passes():
@@ -151,23 +151,23 @@ MARKS = [
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_only_declared_operations_may_set_system_records(one):
-    asked = [
+    request = [
         version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id),
         version_is("k", 0),
     ]
-    made = transaction(one, sequence=1, preconditions=asked)
-    validation.check_transaction(made, frozenset({0}))
-    assert validation.shape_fault(Submission(0, 0, b""), made, has_system=True) is None
+    txn = transaction(one, sequence=1, preconditions=request)
+    validation.check_transaction(txn, frozenset({0}))
+    assert validation.shape_fault(Submission(0, 0, b""), txn, has_system=True) is None
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_client_key_that_looks_like_a_system_record_is_rejected(one):
-    made = transaction(write("k"), one, sequence=1)
-    assert "control character" in refusal(validation.check_transaction, made).message
-    assert "control character" in refusal(validation.check_operation, one).message
-    asked = version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id)
-    alone = transaction(mark(Label("other", 1)), sequence=1, preconditions=[asked])
-    failure = refusal(validation.check_transaction, alone, frozenset({0}))
+    txn = transaction(write("k"), one, sequence=1)
+    assert "control character" in rejection(validation.check_transaction, txn).message
+    assert "control character" in rejection(validation.check_operation, one).message
+    request = version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id)
+    alone = transaction(mark(Label("other", 1)), sequence=1, preconditions=[request])
+    failure = rejection(validation.check_transaction, alone, frozenset({0}))
     assert failure.message.startswith("preconditions[0].")
 
 
@@ -192,24 +192,24 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(one):
     ids=repr,
 )
 def test_invalid_system_record_is_rejected_with_its_field(one, says):
-    failure = refusal(validation.check_transaction, transaction(one, sequence=1), frozenset({0}))
+    failure = rejection(validation.check_transaction, transaction(one, sequence=1), frozenset({0}))
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert failure.message.startswith(says)
 
 
 def test_system_record_name_may_have_the_maximum_length():
     longest = "x" * limits.NAME_BYTES_MAX
-    for one in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
-        made = transaction(mark(one, agent=longest), sequence=1)
-        validation.check_transaction(made, frozenset({0}))
+    for item in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
+        txn = transaction(mark(item, agent=longest), sequence=1)
+        validation.check_transaction(txn, frozenset({0}))
     longer = transaction(mark(Label(longest + "x", 1)), sequence=1)
-    failure = refusal(validation.check_transaction, longer, frozenset({0}))
+    failure = rejection(validation.check_transaction, longer, frozenset({0}))
     assert failure.limit.name == "name_bytes_max"
 
 
 def test_fork_must_be_the_only_operation():
-    made = transaction(mark(Fork("a", 1), agent="f"), write("k"), sequence=1)
-    failure = refusal(validation.check_transaction, made, frozenset({0}))
+    txn = transaction(mark(Fork("a", 1), agent="f"), write("k"), sequence=1)
+    failure = rejection(validation.check_transaction, txn, frozenset({0}))
     assert "commit it alone" in failure.message
 
 
@@ -229,19 +229,19 @@ def test_fork_must_be_the_only_operation():
     ],
 )
 def test_invalid_transaction_is_rejected_with_its_field(more, says):
-    failure = refusal(validation.check_transaction, transaction(**{"sequence": 1, **more}))
+    failure = rejection(validation.check_transaction, transaction(**{"sequence": 1, **more}))
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert says in failure.message
 
 
 def test_error_names_the_index_of_the_invalid_operation():
     bad = transaction(write("k"), write("k", b"nul"), sequence=1)
-    assert refusal(validation.check_transaction, bad).message.startswith("operations[1].value")
+    assert rejection(validation.check_transaction, bad).message.startswith("operations[1].value")
 
 
 def test_a_client_id_has_sixteen_bytes():
     bad = structs.replace(transaction(sequence=1), client_id=b"short")
-    assert "5 bytes" in refusal(validation.check_transaction, bad).message
+    assert "5 bytes" in rejection(validation.check_transaction, bad).message
 
 
 @pytest.mark.parametrize(
@@ -264,7 +264,7 @@ def test_a_client_id_has_sixteen_bytes():
     ],
 )
 def test_oversized_input_names_the_limit(made, limit):
-    failure = refusal(validation.check_transaction, made)
+    failure = rejection(validation.check_transaction, made)
     assert failure.reason is Reason.TOO_LARGE
     assert failure.limit.name == limit
     assert failure.limit.actual > failure.limit.maximum

@@ -19,17 +19,17 @@ from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenErro
 
 @pytest.fixture
 def database(tmp_path):
-    made = Database(tmp_path / "db", create=True)
-    yield made
-    if made._users:
-        made.release()
+    created = Database(tmp_path / "db", create=True)
+    yield created
+    if created._users:
+        created.release()
 
 
 @pytest.fixture(scope="module")
 def database_once(tmp_path_factory):
-    made = Database(tmp_path_factory.mktemp("once") / "db", create=True)
-    yield made
-    made.release()
+    created = Database(tmp_path_factory.mktemp("once") / "db", create=True)
+    yield created
+    created.release()
 
 
 def put(database, *keys, table=Table.EVENTS):
@@ -89,8 +89,8 @@ def test_get_many_matches_individual_gets(database_once, there, wanted, backward
     database_once.write([], gone)
     put(database_once, *[b"%02d" % number for number in there])
     keys = [b"%02d" % number for number in sorted(wanted, reverse=backward)]
-    found = list(database_once.get_many(Table.EVENTS, keys, backward))
-    assert found == [database_once.get(Table.EVENTS, key) for key in keys]
+    actual = list(database_once.get_many(Table.EVENTS, keys, backward))
+    assert actual == [database_once.get(Table.EVENTS, key) for key in keys]
 
 
 def test_database_with_other_tables_is_rejected(tmp_path):
@@ -155,29 +155,33 @@ def test_open_scan_keeps_the_files_readable(database):
 
 
 def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
-    with closing(_Released(Database(tmp_path / "db", create=True))) as made:
+    with closing(_Released(Database(tmp_path / "db", create=True))) as created:
         for number in range(2000):
-            put(made.database, b"%06d" % number)
-        made.database._tables[Table.EVENTS].flush()
+            put(created.database, b"%06d" % number)
+        created.database._tables[Table.EVENTS].flush()
     for table in (tmp_path / "db").glob("*.sst"):
         content = bytearray(table.read_bytes())
         if len(content) > 10_000:
             content[len(content) // 3] ^= 0xFF
             table.write_bytes(content)
-    with closing(_Released(Database(tmp_path / "db", create=False))) as made:
+    with closing(_Released(Database(tmp_path / "db", create=False))) as created:
         with pytest.raises(StoreFailedError, match="cannot read"):
-            list(made.database.forward(Table.EVENTS, b"", b""))
+            list(created.database.forward(Table.EVENTS, b"", b""))
         with pytest.raises(StoreFailedError, match="cannot read"):
-            list(made.database.batches(Table.EVENTS, b"", b""))
-        told = []
-        made.database.on_failure(told.append)
+            list(created.database.batches(Table.EVENTS, b"", b""))
+        observed = []
+        created.database.on_failure(observed.append)
         with pytest.raises(StoreFailedError, match="cannot read") as raised:
-            list(made.database.backward(Table.EVENTS, b"\xff", b""))
-        assert told == [raised.value]
+            list(created.database.backward(Table.EVENTS, b"\xff", b""))
+        assert observed == [raised.value]
         for backward in (False, True):
             keys = [b"%06d" % number for number in range(2000)]
             with pytest.raises(StoreFailedError, match="cannot read"):
-                list(made.database.get_many(Table.EVENTS, keys[:: -1 if backward else 1], backward))
+                list(
+                    created.database.get_many(
+                        Table.EVENTS, keys[:: -1 if backward else 1], backward
+                    )
+                )
 
 
 class _Released:

@@ -25,7 +25,7 @@ operations = st.builds(
 
 def store_of(*commits):
     store, writer = MemoryStore(), Writer()
-    store.apply(group(*[writer.submit(*made) for made in commits]))
+    store.apply(group(*[writer.submit(*created) for created in commits]))
     return store
 
 
@@ -67,13 +67,13 @@ def test_a_missing_value_is_an_error_when_its_event_is_read(lost):
     gone = [key for key in records if _is_of(key, operation.key, operation.version)]
     assert len(gone) == 1
     del records[gone[0]]
-    told = filter(None, store.view().events("default", "a", read_ahead=512))
+    observed = filter(None, store.view().events("default", "a", read_ahead=512))
     for commit_ts in range(1, lost):
-        assert next(told).commit_ts == commit_ts
+        assert next(observed).commit_ts == commit_ts
     with pytest.raises(
         MissingRowError, match=f"version {operation.version} of key '{operation.key}'"
     ):
-        next(told)
+        next(observed)
 
 
 def _is_of(row_key, name, version):
@@ -104,10 +104,10 @@ def test_read_ahead_is_bounded():
     sizes = [small] * 100 + [large] * 100
     store = store_of(*[[write(f"k{n:03}", b"x" * size)] for n, size in enumerate(sizes)])
     store.rows = rows = Counted(store.rows)
-    told_bytes = 0
+    read_bytes = 0
     for event in filter(None, store.view().events("default", "a", read_ahead=512)):
-        told_bytes += len(event.operations[0].value)
-        assert rows.read_bytes - told_bytes <= READ_AHEAD_BYTES_MAX + 2 * large
+        read_bytes += len(event.operations[0].value)
+        assert rows.read_bytes - read_bytes <= READ_AHEAD_BYTES_MAX + 2 * large
 
 
 def test_no_more_is_read_than_needed():

@@ -25,7 +25,7 @@ def store_of(agents):
     return store
 
 
-def told(view, *scope, **only):
+def commits_of(view, *scope, **only):
     return [event.commit_ts for event in view.events(*scope, **only) if event is not None]
 
 
@@ -42,8 +42,8 @@ def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, cut):
     view = store_of(agents).view()
     last = len(agents) - cut
     wanted = [n for n, agent in enumerate(agents, 1) if agent == "a" and first <= n <= last]
-    assert told(view, "default", "a", first, last) == wanted
-    assert told(view, "default", "a", first, last, newest_first=True) == wanted[::-1]
+    assert commits_of(view, "default", "a", first, last) == wanted
+    assert commits_of(view, "default", "a", first, last, newest_first=True) == wanted[::-1]
 
 
 @given(
@@ -66,15 +66,19 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
             store.apply(group(writer.submit(fork)))
         for time in range(times):
             writes = [
-                write(f"k{time % 2}", agent="g" if one == "f" and number > forked_after else one)
-                for one in agents
+                write(f"k{time % 2}", agent="g" if item == "f" and number > forked_after else item)
+                for item in agents
             ]
             store.apply(group(writer.submit(*writes)))
     view = store.view()
-    asked = {"prefix": prefix, "with_proof": True, "read_ahead": read_ahead}
+    request = {"prefix": prefix, "with_proof": True, "read_ahead": read_ahead}
     for name in (agent, "g"):
         forwards, backwards = [
-            [event for event in view.events("default", name, newest_first=newest, **asked) if event]
+            [
+                event
+                for event in view.events("default", name, newest_first=newest, **request)
+                if event
+            ]
             for newest in (False, True)
         ]
         assert forwards == backwards[::-1]
@@ -87,7 +91,7 @@ def test_overscan_after_a_burst_is_bounded_by_its_length(
     decoded = []
     decode = codec.decode_event
     monkeypatch.setattr(codec, "decode_event", lambda row: decoded.append(row) or decode(row))
-    assert len(told(view, "default", "a")) == 4 * _SAMPLE
+    assert len(commits_of(view, "default", "a")) == 4 * _SAMPLE
     assert len(decoded) <= 2 * 4 * _SAMPLE
 
 
@@ -100,25 +104,25 @@ def test_missing_event_is_detected(scope, newest_first, first, last, gone):
     bounds = {"start_ts": first, "end_ts": last, "newest_first": newest_first}
     if first <= gone <= last:
         with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
-            told(store.view(), *scope, **bounds)
+            commits_of(store.view(), *scope, **bounds)
     else:
         ascending = list(range(first, last + 1))
         wanted = ascending[::-1] if newest_first else ascending
-        assert told(store.view(), *scope, **bounds) == wanted
+        assert commits_of(store.view(), *scope, **bounds) == wanted
 
 
 @pytest.mark.parametrize(("first", "last"), [(5, 4), (5, 3), (9, 5), (10, 3), (1, 0)])
 def test_an_empty_range_has_no_events(first, last):
     view = store_of("a" * 20).view()
     assert list(view.links(first, last)) == []
-    assert told(view, start_ts=first, end_ts=last) == []
+    assert commits_of(view, start_ts=first, end_ts=last) == []
 
 
 @pytest.fixture
 def database(tmp_path):
-    made = Database(tmp_path / "db", create=True)
-    yield made
-    made.release()
+    created = Database(tmp_path / "db", create=True)
+    yield created
+    created.release()
 
 
 def events_in(database, rows):

@@ -71,17 +71,18 @@ class TestBlame:
 
     def test_each_field_has_the_commit_that_set_it(self, store, writer):
         for number, value in enumerate((b'{"x":1,"y":1}', b'{"x":1,"y":2}', b'{"z":[],"x":1}')):
-            made = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
-            store.commit(made, at_us=START_US + number)
+            created = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
+            store.commit(created, at_us=START_US + number)
         with store.view() as view:
             (row,) = view.blame("default", "a", fields=True)
-            found = [
-                (one.field, one.version, one.commit_ts, one.metadata.actor) for one in row.fields
+            actual = [
+                (field.field, field.version, field.commit_ts, field.metadata.actor)
+                for field in row.fields
             ]
-            assert found == [("z", 3, 3, "2"), ("x", 1, 1, "0")]
+            assert actual == [("z", 3, 3, "2"), ("x", 1, 1, "0")]
             assert row.fields[1].committed_at_us == START_US
             (row,) = view.blame("default", "a", fields=True, at=2)
-            assert [(one.field, one.version) for one in row.fields] == [("x", 1), ("y", 2)]
+            assert [(field.field, field.version) for field in row.fields] == [("x", 1), ("y", 2)]
 
     def test_too_many_fields_are_rejected_before_exhausting_memory(self, store, writer):
         value = b"{%b}" % b",".join(b'"%d":1' % number for number in range(5000))
@@ -101,7 +102,10 @@ class TestBlame:
             inherited, own = view.blame("default", "f", fields=True)
             assert (inherited.last.record.key, inherited.last.agent_id) == ("j", "a")
             assert own.last.agent_id == "f"
-            assert [(one.field, one.agent_id) for one in own.fields] == [("x", "a"), ("y", "f")]
+            assert [(field.field, field.agent_id) for field in own.fields] == [
+                ("x", "a"),
+                ("y", "f"),
+            ]
 
 
 class TestExplain:
@@ -116,15 +120,19 @@ class TestExplain:
         store.commit(writer.submit(write("x"), write("y")))
         causes = Metadata(caused_by=(1, 3))
         store.commit(writer.submit(write("cause"), metadata=causes))
-        asked = [version_is("j", 1), version_is("n", 0), expect("x", Expectation.ABSENT, agent="q")]
-        asked.append(expect("y", Expectation.UNCHANGED_SINCE, 3))
-        made = writer.submit(
+        request = [
+            version_is("j", 1),
+            version_is("n", 0),
+            expect("x", Expectation.ABSENT, agent="q"),
+        ]
+        request.append(expect("y", Expectation.UNCHANGED_SINCE, 3))
+        created = writer.submit(
             write("k", b"5"),
             write("beside", b"5"),
-            preconditions=asked,
+            preconditions=request,
             metadata=Metadata(caused_by=(4,)),
         )
-        store.commit(made)
+        store.commit(created)
         store.commit(writer.submit(write("j")), writer.submit(write("k")))
         return store
 
@@ -149,7 +157,8 @@ class TestExplain:
         with explained.view() as view:
             rows = list(view.explain("default", "a", "k", 5))
             first, cause, read, *_ = [
-                [(one.key, one.value) for one in row.event.operations] for row in rows
+                [(operation.key, operation.value) for operation in row.event.operations]
+                for row in rows
             ]
             assert first == [("k", b"5"), ("beside", b"")]
             assert (cause, read) == ([("cause", b"1")], [("j", b"1")])
@@ -157,8 +166,8 @@ class TestExplain:
 
     def test_fork_explains_inherited_values(self, explained, writer):
         explained.commit(writer.submit(mark(Fork("a", 5), agent="f")))
-        asked = [version_is("k", 1, agent="f")]
-        explained.commit(writer.submit(write("own", agent="f"), preconditions=asked))
+        request = [version_is("k", 1, agent="f")]
+        explained.commit(writer.submit(write("own", agent="f"), preconditions=request))
         with explained.view() as view:
             assert self.shown(view, agent="f") == self.shown(view, at=5)
             rows = list(view.explain("default", "f", "own"))
@@ -182,7 +191,7 @@ class TestExplain:
             assert self.shown(view, "x") == [(6, 0), (5, 1), (3, 2), (1, 3)]
             merge, source, _ = view.explain("default", "a", "k")
             assert merge.reads == (ReadRow("default", "f", "k", 1, 3),)
-            assert [one.value for one in source.event.operations] == [b"3"]
+            assert [operation.value for operation in source.event.operations] == [b"3"]
 
     def test_merge_from_a_future_point_or_system_record_is_ignored(self, store, writer):
         for number, source in enumerate(("a", "a", "\x00cursors"), 1):
@@ -194,12 +203,12 @@ class TestExplain:
     def test_system_records_have_values_and_are_not_reads(self, store, writer):
         store.commit(writer.submit(write("k")))
         label, cursor = mark(Label("l", 1)), mark(Cursor("c", 1))
-        asked = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
-        store.commit(writer.submit(write("k", b"2"), label, cursor, preconditions=asked))
+        request = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
+        store.commit(writer.submit(write("k", b"2"), label, cursor, preconditions=request))
         with store.view() as view:
             (row,) = view.explain("default", "a", "k")
             assert row.reads == ()
-            values = [one.value for one in row.event.operations]
+            values = [operation.value for operation in row.event.operations]
             assert values == [b"2", label.value, cursor.value]
 
 
@@ -229,8 +238,8 @@ class TestDiff:
         store.commit(writer.submit(write("k", b"1"), write("k", b"1", agent="b"), write("z")))
         store.commit(writer.submit(write("\uffff", agent="b"), write("\U0001f600")))
         with store.view() as view:
-            found = self.shown(view.diff("default", "a", 2, "b", 2))
-            assert [key for key, _, _ in found] == ["z", "\uffff", "\U0001f600"]
+            actual = self.shown(view.diff("default", "a", 2, "b", 2))
+            assert [key for key, _, _ in actual] == ["z", "\uffff", "\U0001f600"]
             assert self.shown(view.diff("default", "a", 2, "nobody", 2))[0] == ("k", b"1", None)
 
     def test_a_fork_and_its_parent(self, store, writer):
@@ -238,8 +247,8 @@ class TestDiff:
         store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
         store.commit(writer.submit(write("k", b"3", agent="f")), writer.submit(delete("j")))
         with store.view() as view:
-            found = self.shown(view.diff("default", "a", 4, "f", 4))
-            assert found == [("j", None, b"1"), ("k", b"1", b"3")]
+            actual = self.shown(view.diff("default", "a", 4, "f", 4))
+            assert actual == [("j", None, b"1"), ("k", b"1", b"3")]
 
     def test_an_earlier_view_shows_no_later_difference(self, store, writer):
         store.commit(writer.submit(write("k", b"1")))

@@ -48,8 +48,8 @@ def opened(path, now_us=lambda: START_US):
 
 @pytest.fixture
 def store(tmp_path):
-    with closing(opened(tmp_path)) as made:
-        yield made
+    with closing(opened(tmp_path)) as created:
+        yield created
 
 
 def test_new_store_is_at_position_zero(store):
@@ -429,10 +429,10 @@ class TestCrashDuringInstall:
             except self.Crash:
                 finished = False
         del old
-        with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as found:
-            assert found.head.commit_ts in ([1] if finished else [0, 1])
+        with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as actual:
+            assert actual.head.commit_ts in ([1] if finished else [0, 1])
             assert len(list((tmp_path / "other").glob("db-*"))) == 1
-            assert Log(found).commit(write("k"))
+            assert Log(actual).commit(write("k"))
         return finished
 
 

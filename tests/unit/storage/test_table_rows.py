@@ -103,14 +103,14 @@ def row(commit_ts):
 def test_present_events_are_found_and_missing_ones_raise(newest_first, wanted, gone):
     rows = CountedRows(set(range(1, COMMITS + 1)) - gone)
     numbers = sorted(wanted, reverse=newest_first)
-    found = rows_of(rows, numbers, newest_first=newest_first)
+    actual = rows_of(rows, numbers, newest_first=newest_first)
     for commit_ts in numbers:
         if commit_ts in gone:
             with pytest.raises(MissingRowError, match=f"commit_ts {commit_ts} is not"):
-                next(found)
+                next(actual)
             return
-        assert next(found) == row(commit_ts)
-    assert next(found, None) is None
+        assert next(actual) == row(commit_ts)
+    assert next(actual, None) is None
 
 
 def test_nearby_events_are_reached_without_a_lookup():

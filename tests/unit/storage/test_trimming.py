@@ -33,13 +33,13 @@ class History:
 
     def commit(self, *operations, **more):
         self.now_us += 60_000_000
-        (answer,) = self.store.commit(self.writer.submit(*operations, **more), at_us=self.now_us)
-        assert isinstance(answer, Committed), answer
-        return answer.commit_ts
+        (result,) = self.store.commit(self.writer.submit(*operations, **more), at_us=self.now_us)
+        assert isinstance(result, Committed), result
+        return result.commit_ts
 
-    def refused(self, *operations):
-        (answer,) = self.store.commit(self.writer.submit(*operations), at_us=self.now_us)
-        return answer
+    def rejected(self, *operations):
+        (result,) = self.store.commit(self.writer.submit(*operations), at_us=self.now_us)
+        return result
 
     def trim(self, after_us=2 * HOUR_US):
         """Advances time, and trims until one sweep has completed."""
@@ -100,7 +100,7 @@ def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
         assert [event.commit_ts for event in view.events("default", "a") if event] == [6]
         assert view.get("default", "a", "k", at=6).value == b"4"
         left = [row.record for row in view.versions("default", "a", "k")]
-        assert [(one.version, one.trimmed) for one in left] == [(1, True), (5, False)]
+        assert [(item.version, item.trimmed) for item in left] == [(1, True), (5, False)]
         page = history_pb2.VersionsRequest(
             namespace="default", agent_id="a", key="k", after_version=1
         )
@@ -116,8 +116,8 @@ def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
     history.trim()
     history.commit(write("k"))
     with history.view() as view:
-        found = [event for event in view.events(with_proof=True) if event]
-    fields = b"".join([event_field(event) for event in found])
+        actual = [event for event in view.events(with_proof=True) if event]
+    fields = b"".join([event_field(event) for event in actual])
     messages = state_pb2.ReplayResponse.FromString(fields).events
     events = [event_of(event, "", "", with_proof=True) for event in messages]
     assert [event.commit_ts for event in events] == [1, 7, 8, 9]
@@ -142,7 +142,7 @@ def test_event_needed_by_another_key_is_kept_without_the_trimmed_value(history):
     assert not any(b"secret" in row for row in rows)
     with history.view() as view:
         check_chain(view)
-        (event,) = [one for one in view.events(start_ts=both, end_ts=both) if one]
+        (event,) = [item for item in view.events(start_ts=both, end_ts=both) if item]
         assert [len(event.rows), event.values[1]] == [2, b'"stays"']
 
 
@@ -168,7 +168,7 @@ def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
             assert view.get("default", "f" if need == "fork" else "g", "k").value == b"2"
         if need == "cursor":
             followed = view.events("default", "a", 4, complete=True)
-            assert [one.values for one in followed if one] == [[b"2"], [b"3"], [b"4"], [b"5"]]
+            assert [item.values for item in followed if item] == [[b"2"], [b"3"], [b"4"], [b"5"]]
     if need == "label":
         history.commit(mark(Label("pin/x", 0)))
     elif need == "cursor":
@@ -214,7 +214,7 @@ def test_a_recently_removed_fork_can_be_forked(history):
         assert view.get("default", "g", "k").value == b"1"
     history.commit(mark(Removal(), agent="g"))
     history.trim()
-    assert history.refused(mark(Fork("a", point), agent="h")).reason == Reason.TRIMMED
+    assert history.rejected(mark(Fork("a", point), agent="h")).reason == Reason.TRIMMED
 
 
 def test_merge_base_is_kept_while_a_retained_state_references_it(history):
@@ -283,9 +283,9 @@ def test_label_or_fork_at_a_trimmed_point_is_rejected(history):
         history.commit(write("k", str(number).encode()))
     history.commit(mark(Label("kept", 4)))
     history.trim()
-    for one, agent in [(Label("l", 3), "a"), (Fork("a", 3), "f")]:
-        answer = history.refused(mark(one, agent=agent))
-        assert (answer.reason, answer.earliest) == (Reason.TRIMMED, 6)
+    for item, agent in [(Label("l", 3), "a"), (Fork("a", 3), "f")]:
+        result = history.rejected(mark(item, agent=agent))
+        assert (result.reason, result.earliest) == (Reason.TRIMMED, 6)
     history.commit(mark(Label("l", 4)))
     history.commit(mark(Fork("a", 4), agent="f"))
     with history.view() as view:
@@ -334,8 +334,8 @@ def test_explanations_report_trimmed_commits(history):
     history.commit(write("result"), metadata=Metadata(caused_by=(cause,)))
     history.trim()
     with history.view() as view:
-        found = [one.event for one in view.explain("default", "a", "result") if one]
-        assert [(one.commit_ts, one.trimmed_from) for one in found] == [(5, 0), (cause, cause)]
+        actual = [item.event for item in view.explain("default", "a", "result") if item]
+        assert [(item.commit_ts, item.trimmed_from) for item in actual] == [(5, 0), (cause, cause)]
 
 
 def test_deleted_key_stays_deleted_and_its_versions_continue(history):
@@ -383,7 +383,7 @@ def test_number_of_rules_is_limited(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.core.limits.RETENTION_RULES_MAX", 2)
     history.commit(mark(Rule("a")))
     history.commit(mark(Rule("b")))
-    assert history.refused(mark(Rule("c"))).reason == Reason.TOO_LARGE
+    assert history.rejected(mark(Rule("c"))).reason == Reason.TOO_LARGE
     history.commit(mark(Rule("b", deleted=True)))
     history.commit(mark(Rule("c")))
 

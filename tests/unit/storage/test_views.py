@@ -59,8 +59,8 @@ def test_the_past_is_read_by_commit_ts(store, writer):
     store.commit(writer.submit(delete("k")), writer.submit(write("j")))
     store.commit(writer.submit(write("k", b"3")))
     with store.view() as view:
-        found = [view.get("default", "a", "k", at) for at in range(5)]
-        assert [record and record.version for record in found] == [None, 1, 2, 2, 3]
+        actual = [view.get("default", "a", "k", at) for at in range(5)]
+        assert [record and record.version for record in actual] == [None, 1, 2, 2, 3]
         assert [keys_of(view, at=at) for at in range(5)] == [[], ["k"], [], ["j"], ["j", "k"]]
         values = [[r.value for r in view.scan("default", "a", "k", at)] for at in (1, 2, 4)]
         assert values == [[b"1"], [], [b"3"]]
@@ -134,10 +134,10 @@ def test_a_range_of_events_includes_both_ends(store, writer):
         store.commit(writer.submit(write("k"), write("k")))
     with store.view() as view:
         for scope in [(None, None), ("default", None), ("default", "a")]:
-            found = [event.commit_ts for event in view.events(*scope, 2, 4)]
-            assert found == [2, 3, 4]
-            found = [event.commit_ts for event in view.events(*scope, 2, 4, newest_first=True)]
-            assert found == [4, 3, 2]
+            actual = [event.commit_ts for event in view.events(*scope, 2, 4)]
+            assert actual == [2, 3, 4]
+            actual = [event.commit_ts for event in view.events(*scope, 2, 4, newest_first=True)]
+            assert actual == [4, 3, 2]
             assert list(view.events(*scope, 4, 3)) == list(view.events(*scope, 9)) == []
             assert len(list(view.events(*scope, -5, 99))) == 5
 

@@ -53,9 +53,9 @@ class CountedRows:
     def spent(self, ask):
         """Returns the number of rows that a query reads."""
         before = sum(self.count.values())
-        answer = ask()
-        if hasattr(answer, "__next__"):
-            list(answer)
+        result = ask()
+        if hasattr(result, "__next__"):
+            list(result)
         return sum(self.count.values()) - before
 
 
@@ -70,8 +70,8 @@ def store_of(keys, versions):
     for number in range(versions):
         names = [f"k{key:05}" for key in range(keys)]
         for start in range(0, keys, 100):
-            made = [write(name, b"%d" % number) for name in names[start : start + 100]]
-            store.apply(group(writer.submit(*made)))
+            created = [write(name, b"%d" % number) for name in names[start : start + 100]]
+            store.apply(group(writer.submit(*created)))
     return store, writer
 
 
@@ -80,8 +80,8 @@ def cost_of_a_fork(store, writer):
     rows = CountedRows(store.rows)
     engine = Engine(EngineView(rows, store.head))
     fork = writer.submit(mark(Fork("a", store.head.commit_ts), agent="f"))
-    (answer,) = engine.apply(group(fork), store.index + 1)
-    assert answer.commit_ts == store.head.commit_ts + 1
+    (result,) = engine.apply(group(fork), store.index + 1)
+    assert result.commit_ts == store.head.commit_ts + 1
     effects = engine.effects()
     return sum(rows.count.values()), len(effects.puts), len(effects.deletes)
 
@@ -197,18 +197,18 @@ def test_blame_does_not_retain_the_values_of_old_versions():
     view = store.view()
     tracemalloc.start()
     try:
-        (told,) = [row for row in view.blame("default", "a", fields=True) if row is not None]
+        (observed,) = [row for row in view.blame("default", "a", fields=True) if row is not None]
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert [field.version for field in told.fields] == [1, *range(1, 101)]
+    assert [field.version for field in observed.fields] == [1, *range(1, 101)]
     assert peak_bytes < 3_000_000
 
 
 def test_cursor_owner_is_read_without_decoding_operations():
     store, others = MemoryStore(), [write(f"k{number}") for number in range(1000)]
-    made = codec.encode_transaction(transaction(mark(Cursor("c", 0)), *others, sequence=1))
-    store.apply(group(codec.encode_submission(Submission(0, 0, made, "ada"))))
+    created = codec.encode_transaction(transaction(mark(Cursor("c", 0)), *others, sequence=1))
+    store.apply(group(codec.encode_submission(Submission(0, 0, created, "ada"))))
     view = store.view()
     assert view.cursor_owner("default", "none") == ""
     tracemalloc.start()

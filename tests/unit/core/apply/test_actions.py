@@ -49,9 +49,9 @@ def history():
     return History()
 
 
-def results(answer):
+def results(result):
     """The key, sum or True (skipped) of each operation that has a result."""
-    return [one.key or one.number if not one.skipped else True for one in answer.results]
+    return [item.key or item.number if not item.skipped else True for item in result.results]
 
 
 class TestAppends:
@@ -67,10 +67,10 @@ class TestAppends:
     def test_taken_key_is_skipped_and_order_is_preserved(self, history):
         history.commit(write("l/0000000000000003-0000"), write("l/0000000000000003-0002"))
         history.commit(delete("l/0000000000000003-0002"))
-        answer = history.commit(append("l/", b"1"), append("l/", b"2"), append("l/", b"3"))
+        result = history.commit(append("l/", b"1"), append("l/", b"2"), append("l/", b"3"))
         keys = ["l/0000000000000003-0001", "l/0000000000000003-0002", "l/0000000000000003-0003"]
-        assert results(answer) == keys
-        assert answer.versions == (1, 3, 1)
+        assert results(result) == keys
+        assert result.versions == (1, 3, 1)
 
     def test_key_written_by_the_same_transaction_counts_as_taken(self, history):
         taken = "l/0000000000000001-0001"
@@ -81,9 +81,9 @@ class TestAppends:
         places = [write(f"l/0000000000000011-{place:04}") for place in range(10_000)]
         for start in range(0, len(places), 1000):
             history.commit(*places[start : start + 1000])
-        refused = history.commit(append("l/"))
-        assert (refused.reason, refused.conflicts) == (Reason.CONFLICT, ())
-        assert "retry the append" in refused.message
+        rejected = history.commit(append("l/"))
+        assert (rejected.reason, rejected.conflicts) == (Reason.CONFLICT, ())
+        assert "retry the append" in rejected.message
         history.commit(write("other"))
         assert results(history.commit(append("l/"))) == ["l/0000000000000012-0000"]
 
@@ -95,17 +95,17 @@ class TestSums:
         assert history.value("n") == b"1"
 
     def test_each_operation_sees_the_earlier_ones(self, history):
-        answer = history.commit(write("n", b"10"), add("n", 1), add("n", 1), write("n", b"0"))
-        assert results(answer) == [11, 12]
-        assert answer.versions == (1, 2, 3, 4)
+        result = history.commit(write("n", b"10"), add("n", 1), add("n", 1), write("n", b"0"))
+        assert results(result) == [11, 12]
+        assert result.versions == (1, 2, 3, 4)
         assert history.value("n") == b"0"
 
     @pytest.mark.parametrize(("there", "added"), [(MOST, 1), (-MOST - 1, -1), (MOST, MOST)])
     def test_overflow_is_rejected(self, history, there, added):
         assert results(history.commit(add("n", there))) == [there]
-        refused = history.commit(write("k"), add("n", added))
-        assert refused.reason == Reason.NOT_A_NUMBER
-        assert "64-bit" in refused.message
+        rejected = history.commit(write("k"), add("n", added))
+        assert rejected.reason == Reason.NOT_A_NUMBER
+        assert "64-bit" in rejected.message
         assert history.value("k") is None
         assert results(history.commit(add("n", 0))) == [there]
 
@@ -126,11 +126,11 @@ class TestSums:
     def test_non_integer_is_rejected_without_quoting_its_value(self, history, kind, value, holds):
         history.commit(write("n", value, kind=kind))
         before = history.store.head
-        refused = history.commit(append("log/"), write("k"), add("n", 1))
-        assert refused.reason == Reason.NOT_A_NUMBER
-        (conflict,) = refused.conflicts
+        rejected = history.commit(append("log/"), write("k"), add("n", 1))
+        assert rejected.reason == Reason.NOT_A_NUMBER
+        (conflict,) = rejected.conflicts
         assert (conflict.precondition.key, conflict.holds) == ("n", holds)
-        assert "secret" not in refused.message
+        assert "secret" not in rejected.message
         assert history.store.head == before
         assert history.names() == ["n"]
 
@@ -142,8 +142,10 @@ class TestSums:
 
     def test_batched_increments_match_sequential_ones(self, history):
         submissions = [history.writer.submit(add("n", 1)) for _ in range(300)]
-        answers = history.store.apply(*[group(one) for one in submissions])
-        assert [results(answer) for (answer,) in answers] == [[number + 1] for number in range(300)]
+        outcomes = history.store.apply(*[group(submission) for submission in submissions])
+        assert [results(result) for (result,) in outcomes] == [
+            [number + 1] for number in range(300)
+        ]
 
 
 def test_increment_after_removal_starts_at_zero_despite_version_gap(history):
@@ -157,26 +159,26 @@ def test_increment_after_removal_starts_at_zero_despite_version_gap(history):
             [add("n", 1), create("k"), append("log/")],
         )
     ]
-    answers = history.store.apply(*[group(one) for one in submissions])
-    *_, first, second = [answer for (answer,) in answers]
+    outcomes = history.store.apply(*[group(submission) for submission in submissions])
+    *_, first, second = [result for (result,) in outcomes]
     assert results(first) == [1, "log/0000000000000004-0002"]
     assert results(second) == [2, True, "log/0000000000000005-0002"]
     assert first.versions[0] > 2
-    assert history.store.apply(*[group(one) for one in submissions]) == answers
+    assert history.store.apply(*[group(submission) for submission in submissions]) == outcomes
 
 
 class TestCreations:
     def test_only_keys_without_a_value_are_written(self, history):
         history.commit(write("here", b"1"), write("gone"), delete("gone"))
-        answer = history.commit(create("here", b"2"), create("gone", b"3"), create("new", b"4"))
-        assert answer.results == (OperationResult(0, skipped=True),)
-        assert answer.versions == (1, 3, 1)
+        result = history.commit(create("here", b"2"), create("gone", b"3"), create("new", b"4"))
+        assert result.results == (OperationResult(0, skipped=True),)
+        assert result.versions == (1, 3, 1)
         assert [history.value(key) for key in ("here", "gone", "new")] == [b"1", b"3", b"4"]
 
     def test_second_create_in_one_transaction_is_skipped(self, history):
-        answer = history.commit(create("k", b"1"), create("k", b"2"), write("k", b"3"))
-        assert answer.results == (OperationResult(1, skipped=True),)
-        assert answer.versions == (1, 1, 2)
+        result = history.commit(create("k", b"1"), create("k", b"2"), write("k", b"3"))
+        assert result.results == (OperationResult(1, skipped=True),)
+        assert result.versions == (1, 1, 2)
 
     def test_inherited_value_skips_the_create(self, history):
         history.commit(write("k", b"1"))
@@ -189,28 +191,28 @@ class TestCreations:
         history.commit(create("k", b"2"), write("j"))
         row = history.store.rows.get(Table.EVENTS, (2).to_bytes(8, "big"))
         body = codec.decode_event(row)
-        assert [one.key for one in body.operations] == ["j"]
+        assert [operation.key for operation in body.operations] == ["j"]
         (action,) = body.actions
         assert (action.index, action.action, action.skipped.key) == (0, Action.CREATE, "k")
 
 
 def test_preconditions_check_the_state_before_the_transaction(history):
     assert history.commit(add("n", 1), preconditions=[version_is("n", 0)]).versions == (1,)
-    refused = history.commit(add("n", 1), preconditions=[version_is("n", 0)])
-    assert refused.reason == Reason.CONFLICT
+    rejected = history.commit(add("n", 1), preconditions=[version_is("n", 0)])
+    assert rejected.reason == Reason.CONFLICT
     assert history.value("n") == b"1"
 
 
 def test_system_records_can_be_combined_with_actions(history):
     history.commit(write("k"))
-    answer = history.commit(mark(Label("before", 1)), append("log/"), create("k"), add("n", 3))
-    assert results(answer) == ["log/0000000000000002-0001", True, 3]
-    assert [one.name for one in history.store.view().labels("default", "a")] == ["before"]
-    refused = history.commit(
+    result = history.commit(mark(Label("before", 1)), append("log/"), create("k"), add("n", 3))
+    assert results(result) == ["log/0000000000000002-0001", True, 3]
+    assert [label.name for label in history.store.view().labels("default", "a")] == ["before"]
+    rejected = history.commit(
         mark(Label("after", 1)), add("k", 1), add("log/x", MOST), add("k", MOST)
     )
-    assert refused.reason == Reason.NOT_A_NUMBER
-    assert [one.name for one in history.store.view().labels("default", "a")] == ["before"]
+    assert rejected.reason == Reason.NOT_A_NUMBER
+    assert [label.name for label in history.store.view().labels("default", "a")] == ["before"]
 
 
 def test_last_write_of_a_key_decides_its_ttl(history):
@@ -274,16 +276,16 @@ class TestRetries:
     def test_reused_op_id_with_a_different_request_is_rejected(self, history, other):
         history.commit(append("log/", b"1"), add("n", 1))
         history.writer.sequence -= 1
-        refused = history.commit(*other)
-        assert isinstance(refused, Rejected)
-        assert refused.reason == Reason.OP_ID_REUSED
+        rejected = history.commit(*other)
+        assert isinstance(rejected, Rejected)
+        assert rejected.reason == Reason.OP_ID_REUSED
 
     def test_rejection_is_repeated_even_if_it_would_now_succeed(self, history):
         history.commit(write("n", b'"text"'))
         sent = history.writer.submit(add("n", 1))
-        ((refused,),) = history.store.apply(group(sent))
+        ((rejected,),) = history.store.apply(group(sent))
         history.commit(delete("n"))
-        assert history.store.apply(group(sent)) == [[refused]]
+        assert history.store.apply(group(sent)) == [[rejected]]
 
 
 def test_batching_does_not_affect_results_across_fork_generations():
@@ -303,8 +305,8 @@ def test_batching_does_not_affect_results_across_fork_generations():
     expected = None
     for steps in cuts(7):
         store = MemoryStore()
-        answers = [answer for start, end in steps for (answer,) in store.apply(*log()[start:end])]
-        assert results(answers[3]) == [True, 6]
-        assert results(answers[6]) == [8, True, "l/0000000000000007-0002"]
-        expected = expected or (answers, store.head, store.rows.tables)
-        assert (answers, store.head, store.rows.tables) == expected
+        outcomes = [result for start, end in steps for (result,) in store.apply(*log()[start:end])]
+        assert results(outcomes[3]) == [True, 6]
+        assert results(outcomes[6]) == [8, True, "l/0000000000000007-0002"]
+        expected = expected or (outcomes, store.head, store.rows.tables)
+        assert (outcomes, store.head, store.rows.tables) == expected

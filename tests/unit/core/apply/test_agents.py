@@ -39,18 +39,18 @@ def log():
         [write("k", agent="g"), write("j", agent="g"), write("k", agent="f")],
         [mark(Fork("g", 4), agent="h")],
     ]
-    return [group(writer.submit(*made)) for made in operations]
+    return [group(writer.submit(*created)) for created in operations]
 
 
 def test_batching_does_not_affect_the_rows():
     expected = None
     for steps in cuts(8):
         store = MemoryStore()
-        answers = [answer for start, end in steps for (answer,) in store.apply(*log()[start:end])]
-        versions = [answer.versions for answer in answers]
+        results = [result for start, end in steps for (result,) in store.apply(*log()[start:end])]
+        versions = [result.versions for result in results]
         assert versions == [(1, 2), (3, 1), (1,), (4,), (3,), (2,), (3, 1, 4), (2,)]
-        expected = expected or (answers, store.head, store.rows.tables)
-        assert (answers, store.head, store.rows.tables) == expected
+        expected = expected or (results, store.head, store.rows.tables)
+        assert (results, store.head, store.rows.tables) == expected
 
 
 def test_fork_and_parent_reference_each_other():
@@ -97,18 +97,18 @@ def test_a_malformed_agent_row_is_an_error(row):
 def test_plain_agent_needs_no_extra_reads():
     store, writer = MemoryStore(), Writer()
     store.apply(group(writer.submit(write("k"))))
-    asked = []
+    request = []
     get = store.rows.get
 
     def counted(table, key):
-        asked.append(table)
+        request.append(table)
         return get(table, key)
 
     store.rows.get = counted
-    ((answer, _),) = store.apply(group(writer.submit(write("k")), writer.submit(write("new"))))
-    assert isinstance(answer, Committed)
+    ((result, _),) = store.apply(group(writer.submit(write("k")), writer.submit(write("new"))))
+    assert isinstance(result, Committed)
     # Two keys, and the number of the agent's events.
-    assert sorted(asked) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
+    assert sorted(request) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
 
 
 def test_key_is_indexed_as_live_under_its_writer_only():

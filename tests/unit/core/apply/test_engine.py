@@ -75,8 +75,8 @@ def test_versions_continue_in_later_groups(store, writer):
 
 
 def test_last_of_two_writes_to_a_key_in_one_transaction_wins(store, writer):
-    (answer,) = apply(store, writer.submit(write("k", b"1"), write("k", b"2"), delete("k")))
-    assert answer.versions == (1, 2, 3)
+    (result,) = apply(store, writer.submit(write("k", b"1"), write("k", b"2"), delete("k")))
+    assert result.versions == (1, 2, 3)
     view = store.view()
     assert view.get("default", "a", "k").kind == Kind.TOMBSTONE
     assert view.get_version("default", "a", "k", 2).value == b"2"
@@ -84,8 +84,8 @@ def test_last_of_two_writes_to_a_key_in_one_transaction_wins(store, writer):
 
 
 def test_deleting_an_unwritten_key_creates_version_one(store, writer):
-    (answer,) = apply(store, writer.submit(delete("k")))
-    assert answer.versions == (1,)
+    (result,) = apply(store, writer.submit(delete("k")))
+    assert result.versions == (1,)
     assert store.view().get("default", "a", "k").kind == Kind.TOMBSTONE
 
 
@@ -102,14 +102,14 @@ def test_empty_transaction_creates_an_event(store, writer):
 
 def test_event_contains_the_whole_transaction(store):
     metadata = Metadata("me", "why", "run", "call", (1,), (("a", "b"),))
-    asked = version_is("k", 0)
-    made = transaction(
-        write("k", b"7"), sequence=9, preconditions=[asked], metadata=metadata, txn_id="name"
+    request = version_is("k", 0)
+    txn = transaction(
+        write("k", b"7"), sequence=9, preconditions=[request], metadata=metadata, txn_id="name"
     )
-    apply(store, Writer(2).submit(), submission(made))
+    apply(store, Writer(2).submit(), submission(txn))
     body = codec.decode_event(store.rows.get(Table.EVENTS, (2).to_bytes(8, "big")))
-    assert (body.txn_id, body.client_id, body.sequence) == ("name", made.client_id, 9)
-    assert (body.metadata, body.preconditions) == (metadata, (asked,))
+    assert (body.txn_id, body.client_id, body.sequence) == ("name", txn.client_id, 9)
+    assert (body.metadata, body.preconditions) == (metadata, (request,))
     _, event = store.view().events()
     assert (event.txn_id, event.metadata, event.operations[0].value) == ("name", metadata, b"7")
 
@@ -124,47 +124,47 @@ def test_commit_time_never_decreases(store, writer):
 
 def test_a_value_is_stored_once(store, writer):
     apply(store, writer.submit(write("k", b'"needle"')))
-    found = [
+    actual = [
         table
         for table, rows in store.rows.tables.items()
         for row in rows.values()
         if b"needle" in row
     ]
-    assert found == [Table.RECORDS]
+    assert actual == [Table.RECORDS]
 
 
 class TestPreconditions:
     def test_a_conflict_writes_nothing_and_uses_no_commit_ts(self, store, writer):
         apply(store, writer.submit(write("k")))
-        (answer,) = apply(
+        (result,) = apply(
             store, writer.submit(write("k"), write("j"), preconditions=[version_is("k", 0)])
         )
-        assert answer.reason == Reason.CONFLICT
-        assert answer.conflicts[0].actual_version == 1
+        assert result.reason == Reason.CONFLICT
+        assert result.conflicts[0].actual_version == 1
         assert store.head.commit_ts == 1
         assert store.view().get("default", "a", "j") is None
 
     def test_every_failing_precondition_is_reported(self, store, writer):
         apply(store, writer.submit(write("k")))
-        asked = [version_is("k", 5), version_is("x", 0), expect("k", Expectation.ABSENT)]
-        (answer,) = apply(store, writer.submit(preconditions=asked))
-        assert [conflict.precondition for conflict in answer.conflicts] == [asked[0], asked[2]]
-        assert "and 1 more" in answer.message
+        request = [version_is("k", 5), version_is("x", 0), expect("k", Expectation.ABSENT)]
+        (result,) = apply(store, writer.submit(preconditions=request))
+        assert [conflict.precondition for conflict in result.conflicts] == [request[0], request[2]]
+        assert "and 1 more" in result.message
 
     def test_all_are_checked_before_any_operation(self, store, writer):
-        (answer,) = apply(
+        (result,) = apply(
             store, writer.submit(write("k"), write("k"), preconditions=[version_is("k", 0)])
         )
-        assert answer.versions == (1, 2)
+        assert result.versions == (1, 2)
 
     def test_they_see_earlier_commits_of_the_same_group(self, store, writer):
-        answers = apply(
+        results = apply(
             store,
             writer.submit(write("k"), preconditions=[version_is("k", 0)]),
             writer.submit(write("k"), preconditions=[version_is("k", 0)]),
         )
-        assert isinstance(answers[0], Committed)
-        assert answers[1].reason == Reason.CONFLICT
+        assert isinstance(results[0], Committed)
+        assert results[1].reason == Reason.CONFLICT
 
 
 class TestContentNeverStopsTheNode:
@@ -189,15 +189,15 @@ class TestContentNeverStopsTheNode:
     def test_invalid_submission_is_rejected_and_changes_nothing(self, store, garbage):
         apply(store)
         before = store.head
-        (answer,) = apply(store, garbage)
-        assert isinstance(answer, Rejected)
-        assert answer.reason == Reason.INVALID_ARGUMENT
+        (result,) = apply(store, garbage)
+        assert isinstance(result, Rejected)
+        assert result.reason == Reason.INVALID_ARGUMENT
         assert store.head == before
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 0
 
     def test_rest_of_the_group_still_commits(self, store, writer):
-        answers = apply(store, writer.submit(write("k")), b"garbage", writer.submit(write("k")))
-        assert [isinstance(answer, Committed) for answer in answers] == [True, False, True]
+        results = apply(store, writer.submit(write("k")), b"garbage", writer.submit(write("k")))
+        assert [isinstance(result, Committed) for result in results] == [True, False, True]
         assert store.head.commit_ts == 2
 
     def test_unusual_names_are_accepted(self, store, writer):
@@ -231,8 +231,8 @@ def test_batching_does_not_affect_the_rows():
         for n in range(30)
     ]
     at_once, one_by_one = MemoryStore(), MemoryStore()
-    answers = at_once.apply(*groups)
-    assert answers == [one_by_one.apply(one)[0] for one in groups]
+    results = at_once.apply(*groups)
+    assert results == [one_by_one.apply(item)[0] for item in groups]
     assert at_once.head == one_by_one.head
     assert at_once.rows.tables == one_by_one.rows.tables
 
@@ -302,10 +302,10 @@ VERSION, ABSENT, UNCHANGED = Expectation.VERSION, Expectation.ABSENT, Expectatio
     ],
 )
 def test_precondition_holds_or_reports_the_actual_state(expectation, number, latest, holds):
-    asked = Precondition("n", "a", "k", expectation.value, number)
-    conflict = conflict_of(asked, latest)
+    request = Precondition("n", "a", "k", expectation.value, number)
+    conflict = conflict_of(request, latest)
     if holds:
         assert conflict is None
     else:
         version, commit_ts, kind, _ = latest or (0, 0, 0, 0)
-        assert conflict == Conflict(asked, version, commit_ts, kind != 0)
+        assert conflict == Conflict(request, version, commit_ts, kind != 0)

@@ -32,20 +32,20 @@ def apply(store, *submissions, at_us=START_US):
 
 def commits(store, writer, *ranges, **more):
     """Whether a transaction that has read these ranges commits."""
-    answer = apply(store, writer.submit(write("out", agent="other"), ranges=ranges), **more)[0]
-    if isinstance(answer, Committed):
+    result = apply(store, writer.submit(write("out", agent="other"), ranges=ranges), **more)[0]
+    if isinstance(result, Committed):
         return True
-    assert answer.reason == Reason.CONFLICT
+    assert result.reason == Reason.CONFLICT
     return False
 
 
 def test_new_key_in_the_range_conflicts_and_is_named(store, writer):
     apply(store, writer.submit(write("a")))
     apply(store, writer.submit(write("job/1")))
-    answer = apply(store, writer.submit(write("x"), ranges=[read_range("job/", commit_ts=1)]))[0]
-    assert answer.reason == Reason.CONFLICT
-    assert "'job/1'" in answer.message
-    (conflict,) = answer.conflicts
+    result = apply(store, writer.submit(write("x"), ranges=[read_range("job/", commit_ts=1)]))[0]
+    assert result.reason == Reason.CONFLICT
+    assert "'job/1'" in result.message
+    (conflict,) = result.conflicts
     assert conflict.precondition.key == "job/1"
     assert (conflict.actual_version, conflict.actual_commit_ts) == (1, 2)
 
@@ -135,7 +135,7 @@ def test_removal_and_later_writes_conflict(store, writer):
     assert not commits(store, writer, read_range("job/", commit_ts=3))
     assert commits(store, writer, read_range("job/", commit_ts=4))
     apply(store, writer.submit(write("elsewhere")))
-    assert commits(store, writer, read_range("job/", commit_ts=4)), "only the name is used anew"
+    assert commits(store, writer, read_range("job/", commit_ts=4)), "only the name is reused"
     apply(store, writer.submit(write("job/1")))
     assert not commits(store, writer, read_range("job/", commit_ts=4))
 
@@ -191,9 +191,9 @@ def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer,
         apply(store, writer.submit(mark(Erasure(key="job/2"), agent=source)))
         assert merge(read_at).reason == Reason.OVERLOADED
         store.apply(group(erases=True))
-        refused = merge(read_at)
-        assert refused.reason == Reason.CONFLICT
-        assert "merge again" in refused.message
+        rejected = merge(read_at)
+        assert rejected.reason == Reason.CONFLICT
+        assert "merge again" in rejected.message
         assert isinstance(merge(read_at + 1), Committed)
 
 
@@ -208,24 +208,24 @@ def test_expiry_conflicts(store, writer):
     read = read_range("job/", commit_ts=1)
     assert commits(store, writer, read)
     due_us = START_US + limits.TTL_US_MIN
-    ending = Expiration(latest_key("default", "a", "job/1"), due_us)
-    apply(store, encode_submission(Submission(0, 0, b"", expirations=(ending,))), at_us=due_us)
+    expiration = Expiration(latest_key("default", "a", "job/1"), due_us)
+    apply(store, encode_submission(Submission(0, 0, b"", expirations=(expiration,))), at_us=due_us)
     assert not commits(store, writer, read, at_us=due_us)
 
 
 def test_range_at_a_future_commit_is_rejected(store, writer):
     apply(store, writer.submit(write("a")))
-    answer = apply(store, writer.submit(write("b"), ranges=[read_range("", commit_ts=2)]))[0]
-    assert answer.reason == Reason.FUTURE_POINT
+    result = apply(store, writer.submit(write("b"), ranges=[read_range("", commit_ts=2)]))[0]
+    assert result.reason == Reason.FUTURE_POINT
 
 
 def test_too_many_later_events_are_rejected_without_reading_them(store, writer):
     apply(store, *[writer.submit(write("a")) for _ in range(limits.RANGE_EVENTS_MAX + 1)])
     assert commits(store, writer, read_range("job/", commit_ts=1))
     store.rows.tables[Table.EVENTS].clear()
-    answer = apply(store, writer.submit(write("b"), ranges=[read_range("job/")]))[0]
-    assert answer.reason == Reason.CONFLICT
-    assert "range too busy" in answer.message
+    result = apply(store, writer.submit(write("b"), ranges=[read_range("job/")]))[0]
+    assert result.reason == Reason.CONFLICT
+    assert "range too busy" in result.message
 
 
 def test_range_is_rejected_if_later_events_were_trimmed(store, writer):
@@ -249,9 +249,9 @@ def test_log_entry_budget_rejects_only_the_transactions_that_exceed_it(store, wr
         apply(store, *[writer.submit(write("a", agent=agent)) for _ in range(8)])
     b, c = (read_range("job/", agent=agent) for agent in ("b", "c"))
     recent = read_range("job/", agent="c", commit_ts=15)
-    submissions = [writer.submit(write("out"), ranges=[one]) for one in (b, b, c, recent)]
-    answers = apply(store, *submissions)
-    assert [isinstance(answer, Committed) for answer in answers] == [True, True, False, True]
+    submissions = [writer.submit(write("out"), ranges=[item]) for item in (b, b, c, recent)]
+    results = apply(store, *submissions)
+    assert [isinstance(result, Committed) for result in results] == [True, True, False, True]
     assert commits(store, writer, c)
 
 
@@ -273,13 +273,13 @@ def test_commits_if_and_only_if_the_range_is_unchanged():
         reverse = random.random() < 0.5
         if reverse:
             after, last = last, after
-        one = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=at)
+        item = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=at)
         low, high = (last, after) if reverse else (after, last)
         touched = any(
             agent == "a" and key.startswith("job/") and key != after and low <= key <= high
             for names in writes[at:]
             for agent, key in names
         )
-        assert commits(store, writer, one) is not touched, (writes, one)
+        assert commits(store, writer, item) is not touched, (writes, item)
         outcomes[touched] += 1
     assert min(outcomes.values()) > 50

@@ -33,8 +33,8 @@ def store():
     return MemoryStore()
 
 
-def send(store, made, *, at_us=START_US, born_at=0, acknowledged=0):
-    encoded = submission(made, born_at=born_at, acknowledged=acknowledged)
+def send(store, created, *, at_us=START_US, born_at=0, acknowledged=0):
+    encoded = submission(created, born_at=born_at, acknowledged=acknowledged)
     return store.apply(group(encoded, at_us=at_us))[0][0]
 
 
@@ -57,15 +57,15 @@ def test_retry_returns_the_original_result_and_changes_nothing(store):
 
 
 def test_retry_in_the_same_group_returns_the_original_result(store):
-    answers = store.apply(group(submission(once(1)), submission(once(1))))[0]
-    assert answers[0] == answers[1]
+    results = store.apply(group(submission(once(1)), submission(once(1))))[0]
+    assert results[0] == results[1]
     assert store.head.commit_ts == 1
 
 
 def test_reused_op_id_with_different_content_is_rejected(store):
     send(store, once(1))
-    answer = send(store, once(1, write("other")))
-    assert answer.reason == Reason.OP_ID_REUSED
+    result = send(store, once(1, write("other")))
+    assert result.reason == Reason.OP_ID_REUSED
     assert store.head.commit_ts == 1
 
 
@@ -164,8 +164,8 @@ class TestAge:
     def test_retry_after_the_window_is_rejected(self, store):
         send(store, once(1))
         age(store, START_US + WINDOW_US + 1)
-        answer = send(store, once(1), at_us=START_US + WINDOW_US + 1)
-        assert answer.reason == Reason.OP_ID_EXPIRED
+        result = send(store, once(1), at_us=START_US + WINDOW_US + 1)
+        assert result.reason == Reason.OP_ID_EXPIRED
         assert store.head.commit_ts == 3
 
     def test_active_client_keeps_its_session(self, store):
@@ -182,8 +182,8 @@ class TestAge:
         age(store, START_US + WINDOW_US + 1)
         assert store.rows.get(Table.SESSIONS, client_id(1)) is None
         assert send(store, once(2)).reason == Reason.OP_ID_EXPIRED
-        anew = once(1, client=7)
-        assert isinstance(send(store, anew, born_at=store.head.commit_ts), Committed)
+        retried = once(1, client=7)
+        assert isinstance(send(store, retried, born_at=store.head.commit_ts), Committed)
 
     def test_client_born_before_the_floor_is_rejected(self, store):
         send(store, once(1))
@@ -206,8 +206,8 @@ class TestAge:
         for number in range(2, 40):
             at_us = START_US + number * 2 * WINDOW_US
             conflicting = once(1, client=number, preconditions=[version_is("k", 9)])
-            answer = send(store, conflicting, at_us=at_us, born_at=store.head.commit_ts)
-            assert answer.reason == Reason.CONFLICT
+            result = send(store, conflicting, at_us=at_us, born_at=store.head.commit_ts)
+            assert result.reason == Reason.CONFLICT
         assert store.head.commit_ts == 1
 
     def test_groups_expire_in_bounded_steps_until_none_is_left(self, store):
@@ -232,13 +232,13 @@ class Client:
 
     def begin(self, random):
         self.sequence += 1
-        asked = [version_is("k", random.randrange(20))] if random.random() < 0.3 else []
-        made = once(self.sequence, client=self.number, preconditions=asked)
-        self.open[self.sequence] = structs.replace(made, txn_id=f"{self.number}.{self.sequence}")
+        request = [version_is("k", random.randrange(20))] if random.random() < 0.3 else []
+        created = once(self.sequence, client=self.number, preconditions=request)
+        self.open[self.sequence] = structs.replace(created, txn_id=f"{self.number}.{self.sequence}")
 
     def attempt(self, random):
-        made = self.open[random.choice(sorted(self.open))]
-        return made, self.born_at, min(self.open) - 1
+        created = self.open[random.choice(sorted(self.open))]
+        return created, self.born_at, min(self.open) - 1
 
 
 def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
@@ -250,7 +250,7 @@ def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
 
 def _decide_once(random):
     store, clients, clock_us = MemoryStore(), [], START_US
-    on_the_way, told = [], {}
+    in_flight, observed = [], {}
     for number in range(120):
         if random.random() < 0.1 or not clients:
             clients.append(Client(number, store.head.commit_ts))
@@ -258,32 +258,32 @@ def _decide_once(random):
         if random.random() < 0.6 or not client.open:
             client.begin(random)
         # Attempts are duplicated and kept; old ones may arrive at any later time.
-        on_the_way += [client.attempt(random)] * random.choice([1, 1, 2])
+        in_flight += [client.attempt(random)] * random.choice([1, 1, 2])
         clock_us += random.choice([0, 1, 10, 50, -20, 150])
-        arriving = [random.choice(on_the_way) for _ in range(random.randrange(4))]
-        encoded = [submission(made, born_at=b, acknowledged=a) for made, b, a in arriving]
-        answers = store.apply(group(*encoded, at_us=clock_us))[0]
-        for (made, _, _), answer in zip(arriving, answers, strict=True):
-            _note(clients, told, made, answer)
+        arriving = [random.choice(in_flight) for _ in range(random.randrange(4))]
+        encoded = [submission(created, born_at=b, acknowledged=a) for created, b, a in arriving]
+        results = store.apply(group(*encoded, at_us=clock_us))[0]
+        for (created, _, _), result in zip(arriving, results, strict=True):
+            _note(clients, observed, created, result)
     names = [event.txn_id for event in store.view().events()]
     assert len(names) == len(set(names)), "a transaction was applied twice"
     assert sorted(names) == sorted(
         f"{number}.{sequence}"
-        for (number, sequence), answer in told.items()
-        if isinstance(answer, Committed)
+        for (number, sequence), result in observed.items()
+        if isinstance(result, Committed)
     ), "an answer was false"
     check_chain(store.view())
 
 
-def _note(clients, told, made, answer):
-    number = int.from_bytes(made.client_id, "big")
-    op_id = (number, made.sequence)
+def _note(clients, observed, created, result):
+    number = int.from_bytes(created.client_id, "big")
+    op_id = (number, created.sequence)
     (client,) = [client for client in clients if client.number == number]
-    if not isinstance(answer, Committed) and answer.reason == Reason.OP_ID_EXPIRED:
-        told.setdefault(op_id, "never told")
+    if not isinstance(result, Committed) and result.reason == Reason.OP_ID_EXPIRED:
+        observed.setdefault(op_id, "no result")
         return
-    if told.get(op_id) == "never told":
+    if observed.get(op_id) == "no result":
         # Rejected as too old before, so it must not be decided now.
-        raise AssertionError(f"{op_id} was refused as too old, and then decided")
-    assert told.setdefault(op_id, answer) == answer
-    client.open.pop(made.sequence, None)
+        raise AssertionError(f"{op_id} was rejected as too old, and then decided")
+    assert observed.setdefault(op_id, result) == result
+    client.open.pop(created.sequence, None)

@@ -130,17 +130,17 @@ class TestLeases:
         log.commit(renewed(began))
         assert log.store.head.commit_ts == began
         log.end(*log.ends())
-        refused = log.commit(renewed(began))
-        assert refused.reason == Reason.LEASE_LOST
-        assert "it is free now" in refused.message
+        rejected = log.commit(renewed(began))
+        assert rejected.reason == Reason.LEASE_LOST
+        assert "it is free now" in rejected.message
 
     def test_former_holder_is_fenced_and_learns_the_new_holder(self, log):
         first = log.commit(taken()).commit_ts
         log.commit(returned())
         second = log.commit(taken(holder="next")).commit_ts
-        refused = log.commit(write("k"), preconditions=[holds(first)])
-        assert refused.reason == Reason.LEASE_LOST
-        assert "'next'" in refused.message
+        rejected = log.commit(write("k"), preconditions=[holds(first)])
+        assert rejected.reason == Reason.LEASE_LOST
+        assert "'next'" in rejected.message
         assert isinstance(log.commit(write("k"), preconditions=[holds(second)]), Committed)
 
     def test_a_fork_inherits_no_lease(self, log):
@@ -159,9 +159,9 @@ class TestClaims:
             mark(system_records.Label("l", 1)),
             mark(system_records.Removal()),
         ):
-            refused = log.commit(operation)
-            assert refused.reason == Reason.STALE_OWNER
-            assert "'owner'" in refused.message
+            rejected = log.commit(operation)
+            assert rejected.reason == Reason.STALE_OWNER
+            assert "'owner'" in rejected.message
         assert isinstance(log.commit(write("inbox/1")), Committed)
         assert isinstance(log.commit(write("k"), preconditions=[holds(began, "")]), Committed)
 

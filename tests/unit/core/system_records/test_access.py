@@ -43,25 +43,28 @@ class Cluster:
 
     def __init__(self, *begin):
         self.store, self.writer = MemoryStore(), Writer()
-        for one in begin:
-            assert isinstance(self.set(one), Committed)
+        for item in begin:
+            assert isinstance(self.set(item), Committed)
 
     def set(self, *some):
         return self.store.apply(group(self.writer.submit(*map(mark, some))))[0][0]
 
-    def refusal(self, *some):
-        answer = self.set(*some)
-        assert answer.reason == Reason.INVALID_ARGUMENT
-        return answer.message
+    def rejection(self, *some):
+        result = self.set(*some)
+        assert result.reason == Reason.INVALID_ARGUMENT
+        return result.message
 
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_users_and_roles_round_trip(one):
-    made = mark(one)
+    operation = mark(one)
     assert (
-        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
+        system_records.decode_system_record(
+            operation.agent_id, operation.key, operation.kind, operation.value
+        )
+        == one
     )
-    assert system_records.fault_of(transaction(made, sequence=1)) is None
+    assert system_records.fault_of(transaction(operation, sequence=1)) is None
 
 
 @pytest.mark.parametrize(
@@ -89,12 +92,14 @@ def test_users_and_roles_round_trip(one):
     ids=repr,
 )
 def test_invalid_record_is_rejected(one, fault):
-    assert fault in Cluster(ADMIN).refusal(one)
+    assert fault in Cluster(ADMIN).rejection(one)
 
 
 def test_access_records_are_allowed_only_in_their_namespace():
-    made = mark(ADMIN)
-    elsewhere = Operation("default", made.agent_id, made.key, made.kind, made.value)
+    operation = mark(ADMIN)
+    elsewhere = Operation(
+        "default", operation.agent_id, operation.key, operation.kind, operation.value
+    )
     assert "is in the wrong namespace" in system_records.fault_of(
         transaction(elsewhere, sequence=1)
     )
@@ -104,8 +109,8 @@ def test_access_records_are_allowed_only_in_their_namespace():
 
 def test_first_record_must_create_an_admin():
     cluster = Cluster()
-    assert "no admin yet" in cluster.refusal(User("ada", ("reader",)))
-    assert "no admin yet" in cluster.refusal(Role("r", (Grant(("read",)),)))
+    assert "no admin yet" in cluster.rejection(User("ada", ("reader",)))
+    assert "no admin yet" in cluster.rejection(Role("r", (Grant(("read",)),)))
     assert cluster.store.head.access == (0, 0, 0)
     cluster.set(ADMIN)
     assert cluster.store.head.access == (1, 1, 1)
@@ -114,26 +119,28 @@ def test_first_record_must_create_an_admin():
 def test_last_admin_cannot_be_removed():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
     cluster.store.apply(group(cluster.writer.submit(write("k"))))
-    assert "would be left with a non-expiring token" in cluster.refusal(User("root", deleted=True))
+    assert "would be left with a non-expiring token" in cluster.rejection(
+        User("root", deleted=True)
+    )
     cluster.set(User("ada", ("admin",), (Token("t3", "c" * 64),)))
     # Both in one group: the second one is rejected.
     ends = [cluster.writer.submit(mark(User(name, deleted=True))) for name in ("root", "ada")]
     first, second = cluster.store.apply(group(*ends))[0]
     assert isinstance(first, Committed)
     assert "last admin cannot be removed" in second.message
-    assert "last admin cannot be removed" in cluster.refusal(User("ada", ("reader",)))
+    assert "last admin cannot be removed" in cluster.rejection(User("ada", ("reader",)))
 
 
 def test_two_admins_cannot_be_removed_in_one_transaction():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
     both = User("root", deleted=True), User("ada", deleted=True)
-    assert "cannot be combined with other operations" in cluster.refusal(*both)
+    assert "cannot be combined with other operations" in cluster.rejection(*both)
 
 
 def test_last_permanent_admin_token_cannot_be_removed_or_made_to_expire():
     cluster = Cluster(ADMIN)
     for tokens in ((), (ENDING,)):
-        assert "a non-expiring token" in cluster.refusal(User("root", ("admin",), tokens))
+        assert "a non-expiring token" in cluster.rejection(User("root", ("admin",), tokens))
     cluster.set(User("root", ("admin",), (ENDING, Token("t3", "c" * 64))))
     assert cluster.store.head.access[1:] == (1, 1)
 
@@ -145,35 +152,35 @@ def test_admins_may_rely_on_certificates_instead_of_tokens():
 
 def test_role_must_exist_before_it_is_assigned():
     cluster = Cluster(ADMIN)
-    assert "no role 'billing'" in cluster.refusal(User("ada", ("billing",)))
+    assert "no role 'billing'" in cluster.rejection(User("ada", ("billing",)))
     cluster.set(Role("billing", (Grant(("read",), "default"),)))
     cluster.set(User("ada", ("billing",)))
     with cluster.store.view() as view:
-        found = [one.name for one, _ in view.access_records()]
-        assert found == ["billing", "ada", "root"]
+        actual = [item.name for item, _ in view.access_records()]
+        assert actual == ["billing", "ada", "root"]
         assert not list(view.namespaces())
 
 
 def test_assigned_role_cannot_be_removed():
     billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster(ADMIN, billing, User("ada", ("billing",)))
-    assert "is assigned to ada; unassign" in cluster.refusal(gone)
+    assert "is assigned to ada; unassign" in cluster.rejection(gone)
     submit = cluster.writer.submit
     # All in one group: the check must see its changes, not only stored rows.
     changes = User("zoe", ("billing",)), User("ada", deleted=True), gone, User("zoe"), gone
-    answers = cluster.store.apply(group(*[submit(mark(one)) for one in changes]))[0]
-    assert [isinstance(one, Committed) for one in answers] == [True, True, False, True, True]
-    assert "is assigned to zoe; unassign" in answers[2].message
-    assert "no role 'billing'" in cluster.refusal(User("ada", ("billing",)))
+    results = cluster.store.apply(group(*[submit(mark(item)) for item in changes]))[0]
+    assert [isinstance(item, Committed) for item in results] == [True, True, False, True, True]
+    assert "is assigned to zoe; unassign" in results[2].message
+    assert "no role 'billing'" in cluster.rejection(User("ada", ("billing",)))
 
 
 def test_assigned_role_can_be_removed_at_an_earlier_level():
     billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
     changes = ADMIN, billing, User("ada", ("billing",)), gone
-    early = group(*[cluster.writer.submit(mark(one)) for one in changes])
-    (answers,) = cluster.store.apply(structs.replace(early, level=4))
-    assert all(isinstance(one, Committed) for one in answers)
+    early = group(*[cluster.writer.submit(mark(item)) for item in changes])
+    (results,) = cluster.store.apply(structs.replace(early, level=4))
+    assert all(isinstance(item, Committed) for item in results)
 
 
 def test_users_are_rejected_at_an_earlier_level():

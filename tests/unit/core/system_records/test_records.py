@@ -37,17 +37,20 @@ MARKS = [
 
 @pytest.mark.parametrize("one", MARKS, ids=repr)
 def test_system_record_round_trips(one):
-    made = mark(one)
+    operation = mark(one)
     assert (
-        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value) == one
+        system_records.decode_system_record(
+            operation.agent_id, operation.key, operation.kind, operation.value
+        )
+        == one
     )
-    assert system_records.is_system_record(made.agent_id, made.key)
-    assert system_records.fault_of(transaction(made, sequence=1)) is None
+    assert system_records.is_system_record(operation.agent_id, operation.key)
+    assert system_records.fault_of(transaction(operation, sequence=1)) is None
 
 
 def test_deleted_record_is_a_tombstone():
-    for one in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
-        assert (mark(one).kind, mark(one).value) == (Kind.TOMBSTONE, b"")
+    for item in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
+        assert (mark(item).kind, mark(item).value) == (Kind.TOMBSTONE, b"")
 
 
 def test_a_cursor_belongs_to_the_namespace():
@@ -105,8 +108,8 @@ def test_fork_must_be_the_only_operation():
 
 
 def test_display_names_have_no_control_characters():
-    for one, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
-        assert system_records.display_name("a", mark(one).key) == words
+    for item, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
+        assert system_records.display_name("a", mark(item).key) == words
     assert system_records.display_name(CURSORS, "c") == "cursor c"
     assert system_records.display_name("a", "k") == "k"
 
@@ -128,12 +131,12 @@ def apply(store, *submissions):
     return store.apply(group(*submissions))[0]
 
 
-def refused(store, submission):
+def rejected(store, submission):
     before, rows = store.head.commit_ts, store.count(Table.EVENTS)
-    (answer,) = apply(store, submission)
-    assert not isinstance(answer, Committed), answer
+    (result,) = apply(store, submission)
+    assert not isinstance(result, Committed), result
     assert (store.head.commit_ts, store.count(Table.EVENTS)) == (before, rows)
-    return Reason(answer.reason), answer.message
+    return Reason(result.reason), result.message
 
 
 class TestPoints:
@@ -142,54 +145,61 @@ class TestPoints:
     )
     def test_point_must_be_in_the_past(self, store, writer, operation):
         apply(store, writer.submit(write("k")))
-        reason, says = refused(store, writer.submit(operation))
+        reason, message = rejected(store, writer.submit(operation))
         assert reason is Reason.FUTURE_POINT
-        assert "names commit_ts 2" in says or "to commit_ts 2" in says or "at commit_ts 2" in says
-        assert "the last commit before it is 1" in says
+        assert (
+            "names commit_ts 2" in message
+            or "to commit_ts 2" in message
+            or "at commit_ts 2" in message
+        )
+        assert "the last commit before it is 1" in message
         apply(store, writer.submit(write("k")))
-        (answer,) = apply(store, writer.submit(operation))
-        assert answer.commit_ts == 3
+        (result,) = apply(store, writer.submit(operation))
+        assert result.commit_ts == 3
 
     def test_earlier_commit_of_the_same_group_is_in_the_past(self, store, writer):
-        answers = apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
-        assert [type(answer) for answer in answers] == [Committed, Committed]
+        results = apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
+        assert [type(result) for result in results] == [Committed, Committed]
 
     def test_transaction_cannot_reference_itself(self, store, writer):
-        assert refused(store, writer.submit(mark(Label("l", 1))))[0] is Reason.FUTURE_POINT
+        assert rejected(store, writer.submit(mark(Label("l", 1))))[0] is Reason.FUTURE_POINT
 
     def test_causes_must_be_in_the_past_so_they_form_no_cycle(self, store, writer):
         apply(store, writer.submit(write("k")))
         caused = Metadata(caused_by=(1, 2))
-        reason, says = refused(store, writer.submit(write("k"), metadata=caused))
+        reason, message = rejected(store, writer.submit(write("k"), metadata=caused))
         assert reason is Reason.FUTURE_POINT
-        assert "metadata.caused_by names commit_ts 2" in says
-        (answer,) = apply(store, writer.submit(write("k"), metadata=Metadata(caused_by=(1, 1))))
-        assert isinstance(answer, Committed)
+        assert "metadata.caused_by names commit_ts 2" in message
+        (result,) = apply(store, writer.submit(write("k"), metadata=Metadata(caused_by=(1, 1))))
+        assert isinstance(result, Committed)
         assert store.count(Table.CAUSES) == 1
 
     def test_cause_before_the_first_commit_is_rejected(self, store, writer):
         caused = Metadata(caused_by=(0,))
-        reason, says = refused(store, writer.submit(metadata=caused))
-        assert (reason, "which is not a valid commit_ts" in says) == (Reason.INVALID_ARGUMENT, True)
+        reason, message = rejected(store, writer.submit(metadata=caused))
+        assert (reason, "which is not a valid commit_ts" in message) == (
+            Reason.INVALID_ARGUMENT,
+            True,
+        )
 
 
 class TestLabels:
     def test_only_an_existing_label_can_be_deleted(self, store, writer):
         gone = mark(Label("l", 0))
         apply(store, writer.submit(write("k")))
-        reason, says = refused(store, writer.submit(gone))
+        reason, message = rejected(store, writer.submit(gone))
         assert reason is Reason.LABEL_NOT_FOUND
-        assert "agent 'a' of namespace 'default' has no label 'l'" in says
+        assert "agent 'a' of namespace 'default' has no label 'l'" in message
         apply(store, writer.submit(mark(Label("l", 1))))
         assert apply(store, writer.submit(gone))[0].versions == (2,)
-        assert refused(store, writer.submit(gone))[0] is Reason.LABEL_NOT_FOUND
+        assert rejected(store, writer.submit(gone))[0] is Reason.LABEL_NOT_FOUND
 
     def test_unwritten_agent_cannot_be_labelled(self, store, writer):
         apply(store, writer.submit(write("k")))
         label = mark(Label("l", 1), agent="mistyped")
-        reason, says = refused(store, writer.submit(label))
+        reason, message = rejected(store, writer.submit(label))
         assert reason is Reason.AGENT_NOT_FOUND
-        assert "agent 'mistyped' of namespace 'default' was never written to" in says
+        assert "agent 'mistyped' of namespace 'default' was never written to" in message
         assert store.count(Table.AGENTS) == 1
         both = writer.submit(label, write("k", agent="mistyped"))
         assert isinstance(apply(store, both)[0], Committed)
@@ -198,18 +208,18 @@ class TestLabels:
         apply(store, writer.submit(write("k", agent="other")))
         here = mark(Label("l", system_records.OWN_COMMIT))
         first = writer.submit(here, write("k"), append("k/"))
-        (made,) = apply(store, first)
-        assert store.view().label("default", "a", "l") == made.commit_ts == 2
-        assert apply(store, first) == [made]
+        (created,) = apply(store, first)
+        assert store.view().label("default", "a", "l") == created.commit_ts == 2
+        assert apply(store, first) == [created]
         plain = writer.submit(here, write("k"))
         assert [apply(store, plain)[0].commit_ts for _ in range(2)] == [3, 3]
         assert store.view().label("default", "a", "l") == 3
-        assert refused(store, writer.submit(mark(Label("l", 4))))[0] is Reason.FUTURE_POINT
+        assert rejected(store, writer.submit(mark(Label("l", 4))))[0] is Reason.FUTURE_POINT
 
     def test_own_commit_label_is_a_future_point_at_an_earlier_level(self, store, writer):
         submission = writer.submit(mark(Label("l", system_records.OWN_COMMIT)), write("k"))
-        ((answer,),) = store.apply(structs.replace(group(submission), level=2))
-        assert Reason(answer.reason) is Reason.FUTURE_POINT
+        ((result,),) = store.apply(structs.replace(group(submission), level=2))
+        assert Reason(result.reason) is Reason.FUTURE_POINT
         # Earlier releases store a receipt here, and all members must agree.
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 1
 
@@ -217,9 +227,9 @@ class TestLabels:
         gone, again = mark(Label("l", 0)), mark(Label("l", 1))
         apply(store, writer.submit(write("k")))
         assert apply(store, writer.submit(again, gone))[0].versions == (1, 2)
-        assert refused(store, writer.submit(gone, again))[0] is Reason.LABEL_NOT_FOUND
+        assert rejected(store, writer.submit(gone, again))[0] is Reason.LABEL_NOT_FOUND
         assert apply(store, writer.submit(again, gone, again))[0].versions == (3, 4, 5)
-        assert refused(store, writer.submit(gone, gone))[0] is Reason.LABEL_NOT_FOUND
+        assert rejected(store, writer.submit(gone, gone))[0] is Reason.LABEL_NOT_FOUND
 
     def test_a_fork_can_delete_what_it_inherited_and_the_parent_keeps_it(self, store, writer):
         apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
@@ -234,46 +244,46 @@ class TestLabels:
         label = mark(Label("l", 1))
         first = [version_is(label.key, 0)]
         assert isinstance(apply(store, writer.submit(label, preconditions=first))[0], Committed)
-        reason, says = refused(store, writer.submit(label, preconditions=first))
-        assert (reason, "label l of agent 'a'" in says) == (Reason.CONFLICT, True)
+        reason, message = rejected(store, writer.submit(label, preconditions=first))
+        assert (reason, "label l of agent 'a'" in message) == (Reason.CONFLICT, True)
 
 
 class TestForks:
     def test_target_must_not_exist(self, store, writer):
         apply(store, writer.submit(write("k"), write("k", agent="b")))
-        reason, says = refused(store, writer.submit(mark(Fork("a", 1), agent="b")))
+        reason, message = rejected(store, writer.submit(mark(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
-        assert "agent 'b' of namespace 'default' already exists" in says
-        assert refused(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_EXISTS
+        assert "agent 'b' of namespace 'default' already exists" in message
+        assert rejected(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_EXISTS
 
     def test_delete_creates_the_agent_too(self, store, writer):
         apply(store, writer.submit(write("k")))
         apply(store, writer.submit(delete("k", agent="b")))
-        (reason, _) = refused(store, writer.submit(mark(Fork("a", 1), agent="b")))
+        (reason, _) = rejected(store, writer.submit(mark(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
 
     def test_second_of_two_forks_in_one_group_is_rejected(self, store, writer):
         apply(store, writer.submit(write("k")))
         fork = mark(Fork("a", 1), agent="f")
-        answers = apply(store, writer.submit(fork), writer.submit(fork))
-        assert isinstance(answers[0], Committed)
-        assert answers[1].reason == Reason.AGENT_EXISTS
+        results = apply(store, writer.submit(fork), writer.submit(fork))
+        assert isinstance(results[0], Committed)
+        assert results[1].reason == Reason.AGENT_EXISTS
 
     def test_parent_must_exist_at_the_fork_point(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit())
         for point in (0, 1):
-            reason, says = refused(store, writer.submit(mark(Fork("a", point), agent="f")))
+            reason, message = rejected(store, writer.submit(mark(Fork("a", point), agent="f")))
             assert reason is Reason.AGENT_NOT_FOUND
-            assert "was created at commit_ts 2; fork it there or later" in says
-        reason, says = refused(store, writer.submit(mark(Fork("nobody", 1), agent="f")))
-        assert (reason, "did not exist then" in says) == (Reason.AGENT_NOT_FOUND, True)
+            assert "was created at commit_ts 2; fork it there or later" in message
+        reason, message = rejected(store, writer.submit(mark(Fork("nobody", 1), agent="f")))
+        assert (reason, "did not exist then" in message) == (Reason.AGENT_NOT_FOUND, True)
         elsewhere = mark(Fork("a", 2), agent="f", namespace="other")
-        assert refused(store, writer.submit(elsewhere))[0] is Reason.AGENT_NOT_FOUND
+        assert rejected(store, writer.submit(elsewhere))[0] is Reason.AGENT_NOT_FOUND
 
     def test_fork_can_be_forked_from_its_parents_first_commit(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit(write("k")))
         apply(store, writer.submit(mark(Fork("a", 3), agent="f")))
-        assert refused(store, writer.submit(mark(Fork("f", 1), agent="g")))[0] is (
+        assert rejected(store, writer.submit(mark(Fork("f", 1), agent="g")))[0] is (
             Reason.AGENT_NOT_FOUND
         )
         apply(store, writer.submit(mark(Fork("f", 2), agent="g")))
@@ -282,59 +292,59 @@ class TestForks:
 
     def test_an_agent_is_not_its_own_parent(self, store, writer):
         apply(store, writer.submit(write("k", agent="b")))
-        assert refused(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_NOT_FOUND
+        assert rejected(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_NOT_FOUND
 
     def test_fork_depth_is_limited(self, store, writer):
         apply(store, writer.submit(write("k", b"0", agent="0")))
         for depth in range(1, limits.FORK_DEPTH_MAX + 1):
             fork = mark(Fork(f"{depth - 1}", store.head.commit_ts), agent=f"{depth}")
-            (answer,) = apply(store, writer.submit(fork))
-            assert isinstance(answer, Committed)
+            (result,) = apply(store, writer.submit(fork))
+            assert isinstance(result, Committed)
         deepest = f"{limits.FORK_DEPTH_MAX}"
-        reason, says = refused(store, writer.submit(mark(Fork(deepest, 9), agent="deeper")))
-        assert (reason, "fork_depth_max = 64" in says) == (Reason.TOO_LARGE, True)
+        reason, message = rejected(store, writer.submit(mark(Fork(deepest, 9), agent="deeper")))
+        assert (reason, "fork_depth_max = 64" in message) == (Reason.TOO_LARGE, True)
         assert store.view().get("default", deepest, "k").value == b"0"
         assert len(store.view().lineage("default", deepest)) == limits.FORK_DEPTH_MAX
         assert list(store.view().keys("default", deepest)) == ["k"]
-        (answer,) = apply(store, writer.submit(write("k", agent=deepest)))
-        assert answer.versions == (2,)
+        (result,) = apply(store, writer.submit(write("k", agent=deepest)))
+        assert result.versions == (2,)
 
     def test_fork_with_other_operations_is_invalid(self, store, writer):
         apply(store, writer.submit(write("k")))
         both = writer.submit(mark(Fork("a", 1), agent="f"), write("k", agent="f"))
-        reason, says = refused(store, both)
-        assert (reason, "commit it alone" in says) == (Reason.INVALID_ARGUMENT, True)
+        reason, message = rejected(store, both)
+        assert (reason, "commit it alone" in message) == (Reason.INVALID_ARGUMENT, True)
 
     def test_versions_and_preconditions_continue_from_the_parent(self, store, writer):
         apply(store, writer.submit(write("k")), writer.submit(write("k"), write("gone")))
         apply(store, writer.submit(delete("gone")))
         apply(store, writer.submit(mark(Fork("a", 3), agent="f")), writer.submit(write("k")))
-        asked = [version_is("k", 2, agent="f"), version_is("gone", 2, agent="f")]
-        (answer,) = apply(
+        request = [version_is("k", 2, agent="f"), version_is("gone", 2, agent="f")]
+        (result,) = apply(
             store,
-            writer.submit(write("k", agent="f"), write("gone", agent="f"), preconditions=asked),
+            writer.submit(write("k", agent="f"), write("gone", agent="f"), preconditions=request),
         )
-        assert answer.versions == (3, 3)
+        assert result.versions == (3, 3)
 
 
 def test_rejection_is_deduplicated_like_a_conflict(store, writer):
     apply(store, writer.submit(write("k")))
     late = writer.submit(mark(Label("l", 2)))
-    first = refused(store, late)
+    first = rejected(store, late)
     apply(store, writer.submit(write("k")))
     # The point is in the past now, but this op id already has its result.
-    assert refused(store, late) == first
+    assert rejected(store, late) == first
 
 
 def test_conflicts_are_checked_first(store, writer):
-    asked = [version_is("k", 5)]
-    answer = refused(store, writer.submit(mark(Label("l", 9)), preconditions=asked))
-    assert answer[0] is Reason.CONFLICT
+    request = [version_is("k", 5)]
+    result = rejected(store, writer.submit(mark(Label("l", 9)), preconditions=request))
+    assert result[0] is Reason.CONFLICT
 
 
 def test_rejected_system_record_aborts_its_whole_transaction(store, writer):
     apply(store, writer.submit(write("k")))
-    refused(store, writer.submit(write("new"), mark(Label("l", 9)), write("more")))
+    rejected(store, writer.submit(write("new"), mark(Label("l", 9)), write("more")))
     assert list(store.view().keys("default", "a")) == ["k"]
 
 
@@ -348,7 +358,7 @@ def test_rejected_system_record_aborts_its_whole_transaction(store, writer):
     ],
 )
 def test_malformed_system_record_never_stops_the_node(store, writer, odd):
-    assert refused(store, writer.submit(odd))[0] is Reason.INVALID_ARGUMENT
+    assert rejected(store, writer.submit(odd))[0] is Reason.INVALID_ARGUMENT
 
 
 def test_preconditions_see_what_a_fork_inherits(store, writer):
@@ -358,6 +368,6 @@ def test_preconditions_see_what_a_fork_inherits(store, writer):
         (Expectation.UNCHANGED_SINCE, 0, False),
         (Expectation.UNCHANGED_SINCE, 1, True),
     ):
-        asked = [expect("k", expectation, number, agent="f")]
-        (answer,) = apply(store, writer.submit(preconditions=asked))
-        assert isinstance(answer, Committed) == holds
+        request = [expect("k", expectation, number, agent="f")]
+        (result,) = apply(store, writer.submit(preconditions=request))
+        assert isinstance(result, Committed) == holds

@@ -133,10 +133,10 @@ def test_temporary_directory_exists_until_removed():
 
 
 def test_temporary_directories_are_distinct():
-    one, other = TemporaryDirectory(), TemporaryDirectory()
-    assert one.path != other.path
-    assert one.path.exists()
-    one.remove()
+    item, other = TemporaryDirectory(), TemporaryDirectory()
+    assert item.path != other.path
+    assert item.path.exists()
+    item.remove()
     other.remove()
 
 
@@ -163,8 +163,8 @@ def test_interrupted_removal_is_completed(tmp_path):
 
 def test_symlinks_are_never_followed(tmp_path):
     database = tmp_path / "in use"
-    for folder in (database, database / "db-1"):
-        folder.mkdir()
+    for directory in (database, database / "db-1"):
+        directory.mkdir()
     (database / "LOCK").write_text("")
     (tmp_path / "statehouse-memory-link").symlink_to(database)
     left = tmp_path / "statehouse-memory-left"

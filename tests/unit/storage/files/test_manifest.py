@@ -27,8 +27,8 @@ def file(tmp_path):
         database.write([(Table.EVENTS, b"%d" % number, b"x")], [])
         database._tables[Table.EVENTS].flush()
     database.release()
-    (found,) = (tmp_path / "db").glob("MANIFEST-*")
-    return found
+    (actual,) = (tmp_path / "db").glob("MANIFEST-*")
+    return actual
 
 
 def flush(database):

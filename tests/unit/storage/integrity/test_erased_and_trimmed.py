@@ -40,8 +40,8 @@ class History:
 
     def commit(self, *operations):
         self.now_us += DAY_US
-        (answer,) = self.store.commit(self.writer.submit(*operations), at_us=self.now_us)
-        assert isinstance(answer, Committed), answer
+        (result,) = self.store.commit(self.writer.submit(*operations), at_us=self.now_us)
+        assert isinstance(result, Committed), result
 
     def erase(self, **scope):
         self.commit(mark(Erasure(**scope)))
@@ -59,34 +59,34 @@ class History:
     def remove(self):
         self.commit(mark(Removal()))
 
-    def begin_anew(self):
+    def reuse_name(self):
         self.commit(write("k", b'"anew"'), write("other", b'"anew"'))
 
     def faults(self):
         """The errors from `verify`, overall and per agent, and from verified reads."""
-        found = []
+        actual = []
         with self.store.view() as view:
             for agent in (None, "a", "f", "other"):
                 scope = {} if agent is None else {"namespace": "default", "agent_id": agent}
-                found += [row.fault for row in view.verify(**scope) if row and row.fault]
+                actual += [row.fault for row in view.verify(**scope) if row and row.fault]
         for agent in ("a", "f"):
             with self.store.view() as view:
                 list(view.prove("default", agent, (), 0, b""))
                 list(view.scan("default", agent))
-        return found
+        return actual
 
 
 @pytest.fixture
 def history(tmp_path):
     """Two agents, of which one is a fork; keys with one version and with several."""
     with closing(OnRocksDB(tmp_path)) as store:
-        made = History(store)
-        made.commit(write("k", b"1"), write("once", b"1"))
-        made.commit(write("k", b"2"))
-        made.commit(write("k", b"3"), write("l", b"3"))
-        made.commit(mark(Fork("a", 3), agent="f"))
-        made.commit(write("k", b"5", agent="f"), write("l", b"5"))
-        yield made
+        created = History(store)
+        created.commit(write("k", b"1"), write("once", b"1"))
+        created.commit(write("k", b"2"))
+        created.commit(write("k", b"3"), write("l", b"3"))
+        created.commit(mark(Fork("a", 3), agent="f"))
+        created.commit(write("k", b"5", agent="f"), write("l", b"5"))
+        yield created
 
 
 STEPS = ("erase", "trim", "remove")
@@ -97,7 +97,7 @@ def test_history_verifies_after_each_step(history, order):
     for step in order:
         getattr(history, step)()
         assert history.faults() == [], step
-    history.begin_anew()
+    history.reuse_name()
     assert history.faults() == []
     history.trim()
     assert history.faults() == []
@@ -139,15 +139,15 @@ def test_history_verifies_when_a_removed_name_is_reused_for_a_fork(history, pare
     history.commit(write("k", b"10"), write("k", b"10", agent="f"))
     assert history.faults() == []
     with history.store.view() as view:
-        told = [event.commit_ts for event in view.events("default", "a") if event]
+        observed = [event.commit_ts for event in view.events("default", "a") if event]
         assert (
-            told
+            observed
             == {"a": [1, 2, 3, 5, 6, 9, 10], "f": [1, 2, 3, 4, 5, 6, 9, 10], "p": [6, 9, 10]}[
                 parent
             ]
         )
-        made = [row.record.commit_ts for row in view.versions("default", "a", "k")]
-        assert made == {"a": [1, 2, 3, 6, 10], "f": [1, 2, 3, 5, 6, 10], "p": [6, 10]}[parent]
+        created = [row.record.commit_ts for row in view.versions("default", "a", "k")]
+        assert created == {"a": [1, 2, 3, 6, 10], "f": [1, 2, 3, 5, 6, 10], "p": [6, 10]}[parent]
 
 
 @pytest.mark.parametrize("with_digest", [True, False])
@@ -176,11 +176,11 @@ def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
     forged = [(Table.RECORDS, key, record)]
     if not with_digest:
         event = codec.decode_event(rows.get(Table.EVENTS, place))
-        its_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
-        fold = encode_compacted_range(
-            CompactedRange(its_hash, 2, 2, event.committed_at_us, previous)
+        row_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
+        compacted = encode_compacted_range(
+            CompactedRange(row_hash, 2, 2, event.committed_at_us, previous)
         )
-        forged.append((Table.EVENTS, place, fold))
+        forged.append((Table.EVENTS, place, compacted))
     rows.write(forged, [])
     with history.store.view() as view:
         assert any(row.fault for row in view.verify() if row)
@@ -205,12 +205,14 @@ def test_forged_rule_does_not_excuse_missing_values(history):
 def test_missing_event_is_reported_if_no_rule_ever_existed(history):
     rows, place = history.store.rows, u64(2)
     event = codec.decode_event(rows.get(Table.EVENTS, place))
-    its_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
-    fold = encode_compacted_range(CompactedRange(its_hash, 2, 2, event.committed_at_us, previous))
+    row_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
+    compacted = encode_compacted_range(
+        CompactedRange(row_hash, 2, 2, event.committed_at_us, previous)
+    )
     record = record_key(latest_key("default", "a", "k"), 2, 2)
     reach = encode_watermark(TrimWatermark(2, 3))
     rows.write(
-        [(Table.EVENTS, place, fold), (Table.TRIMMED, EVERYTHING, reach)],
+        [(Table.EVENTS, place, compacted), (Table.TRIMMED, EVERYTHING, reach)],
         [(Table.RECORDS, record), (Table.AGENT_EVENTS, agent_key("default", "a") + place)],
     )
     with history.store.view() as view:

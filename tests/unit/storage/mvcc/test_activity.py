@@ -34,9 +34,9 @@ def pages(read, limit):
     """Returns all rows of a paginated list."""
     rows, before = [], 10**6
     while before:
-        found = [row for row in read(before, limit) if row is not None]
-        before = found.pop().before if found and isinstance(found[-1], NextPage) else 0
-        rows += found
+        actual = [row for row in read(before, limit) if row is not None]
+        before = actual.pop().before if actual and isinstance(actual[-1], NextPage) else 0
+        rows += actual
     return rows
 
 
@@ -54,8 +54,8 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
             del last["default", names[0]]
             continue
         namespace = random.choice(("default", "default", "n"))
-        commit(store, writer, *[write("k", agent=one, namespace=namespace) for one in names])
-        last |= {(namespace, one): commit_ts for one in names}
+        commit(store, writer, *[write("k", agent=item, namespace=namespace) for item in names])
+        last |= {(namespace, item): commit_ts for item in names}
     for prefix in ("", "chat/", "t", "none"):
         for delimiter in ("", "/"):
             expected = {}
@@ -63,8 +63,8 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
                 if namespace != "default" or not agent.startswith(prefix):
                     continue
                 rest = agent[len(prefix) :]
-                head, found, _ = rest.partition(delimiter) if delimiter else (rest, "", "")
-                name = prefix + head + found
+                head, actual, _ = rest.partition(delimiter) if delimiter else (rest, "", "")
+                name = prefix + head + actual
                 expected[name] = max(commit_ts, expected.get(name, 0))
             for limit in (1, 3, 100):
                 with store.view() as view:
@@ -76,10 +76,10 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
                         ),
                         limit,
                     )
-                found = [(row.agent_id, row.last.commit_ts) for row in rows]
-                assert dict(found) == expected
-                assert len(found) == len(expected)
-                assert [ts for _, ts in found] == sorted(expected.values(), reverse=True)
+                actual = [(row.agent_id, row.last.commit_ts) for row in rows]
+                assert dict(actual) == expected
+                assert len(actual) == len(expected)
+                assert [ts for _, ts in actual] == sorted(expected.values(), reverse=True)
 
 
 def test_agent_has_its_details_and_folder_its_size(store, writer):
@@ -87,11 +87,11 @@ def test_agent_has_its_details_and_folder_its_size(store, writer):
     commit(store, writer, mark(Fork("a", 1), agent="chat/2"))
     commit(store, writer, delete("k", agent="a"))
     with store.view() as view:
-        folder, fork, a = (
+        directory, fork, a = (
             next(row for row in view.activity.agents("default", prefix, "/", 4, 9) if row)
             for prefix in ("ch", "chat/2", "a")
         )
-    assert (folder.agent_id, folder.agents) == ("chat/", 2)
+    assert (directory.agent_id, directory.agents) == ("chat/", 2)
     assert (fork.parent_id, fork.events, fork.first_commit_ts, fork.is_live) == ("a", 2, 2, True)
     assert (a.agents, a.events, a.is_live) == (0, 2, False)
     assert [row.key for row in a.last.rows] == ["k"]

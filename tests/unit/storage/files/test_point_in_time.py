@@ -60,57 +60,57 @@ def random_operation(random, commit_ts):
 
 def ended(view, random):
     """The expirations that a leader may propose: some leases, and all values that are due."""
-    endings = [
+    expirations = [
         Expiration(key, lease.renewed_at)
         for key, lease in view.timers.leases()
         if random.random() < 0.3
     ]
     return codec.encode_submission(
-        Submission(0, 0, b"", expirations=(*endings, *view.timers.expiries()))
+        Submission(0, 0, b"", expirations=(*expirations, *view.timers.expiries()))
     )
 
 
 def rows(database):
     """The tables that must be restored exactly, with only the timers that are still valid."""
-    found = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
-    latest = {key: codec.decode_latest(row)[1] for key, row in found[Table.LATEST].items()}
-    removed = {agent: decode_agent(row).removed_at for agent, row in found[Table.AGENTS].items()}
+    actual = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
+    latest = {key: codec.decode_latest(row)[1] for key, row in actual[Table.LATEST].items()}
+    removed = {agent: decode_agent(row).removed_at for agent, row in actual[Table.AGENTS].items()}
 
     def is_alive(key):
         return latest[key] > removed[agent_key(*names(key)[:2])]
 
     leases = database.forward(Table.LEASES, b"", b"")
-    found[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
+    actual[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
     expiries = [(key, key[8:], row) for key, row in database.forward(Table.EXPIRIES, b"", b"")]
-    found[Table.EXPIRIES] = {
+    actual[Table.EXPIRIES] = {
         place for place, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
     needed = [
         (place, place[len(agent_of(place)) + 8 :], row)
         for place, row in database.forward(Table.PINS, b"", b"")
     ]
-    found[Table.PINS] = {
+    actual[Table.PINS] = {
         place for place, key, row in needed if is_alive(key) and u64(latest[key]) == row
     }
-    return found
+    return actual
 
 
 def test_rewind_reproduces_the_earlier_rows(tmp_path):
     for seed in SEEDS:
-        folder = tmp_path / f"seed-{seed}"
-        kept = make_history(folder, Random(seed))
-        (source,) = (folder / "state").glob("db-*")
+        directory = tmp_path / f"seed-{seed}"
+        kept = make_history(directory, Random(seed))
+        (source,) = (directory / "state").glob("db-*")
         for commit_ts in Random(seed).sample(sorted(kept.keys() - {0}), 3):
-            copy = folder / str(commit_ts)
+            copy = directory / str(commit_ts)
             shutil.copytree(source, copy)
             rewind(copy, commit_ts)
             check(copy, *kept[commit_ts])
 
 
-def make_history(folder, random):
+def make_history(directory, random):
     """Applies a random log; returns the head and rows at each commit."""
     writer, time_us = Writer(), START_US
-    store = StateStore(folder / "state", now_us=lambda: time_us)
+    store = StateStore(directory / "state", now_us=lambda: time_us)
     kept = {}
     for index in range(1, 90):
         time_us += random.choice((0, 0, 1, SECOND_US))
@@ -151,8 +151,8 @@ def test_ttls_and_skipped_writes_are_restored(tmp_path):
     )
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     kept = {}
-    for index, one in enumerate(transactions, 1):
-        store.apply([Entry(index, 1, store.group([one]))], Position(index, 1), None)
+    for index, item in enumerate(transactions, 1):
+        store.apply([Entry(index, 1, store.group([item]))], Position(index, 1), None)
         kept[index] = store.head, rows(store._database)
     assert store.head.commit_ts == len(transactions)
     store.close()
@@ -166,8 +166,8 @@ def test_moved_label_pins_its_earlier_point_again(tmp_path):
     writer, label = Writer(), mark(system_records.Label("l", 1))
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     kept = {}
-    for index, one in enumerate((write("k"), label, label), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
+    for index, item in enumerate((write("k"), label, label), 1):
+        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
         kept[index] = store.head, rows(store._database)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -179,8 +179,8 @@ def test_erasures_are_never_rolled_back(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     erasure = mark(system_records.Erasure("k"))
-    for index, one in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
+    for index, item in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
+        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     assert store.head.erased[0] == 3
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -194,8 +194,8 @@ def test_retention_rules_are_rolled_back(tmp_path):
     writer, rule = Writer(), system_records.Rule("", "k", versions=1)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
-    for index, one in enumerate((write("k"), *map(mark, rules)), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
+    for index, item in enumerate((write("k"), *map(mark, rules)), 1):
+        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
     for commit_ts, expected in ((4, 1), (3, 2), (2, 1), (1, 0)):
@@ -208,9 +208,15 @@ def test_retention_rules_are_rolled_back(tmp_path):
 
 def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     store, writer = OnRocksDB(tmp_path), Writer()
-    made = mark(system_records.Rule(versions=1)), write("k"), create("k"), create("k"), write("l")
-    for number, one in enumerate(made):
-        store.commit(writer.submit(one), at_us=START_US + number * SECOND_US)
+    created = (
+        mark(system_records.Rule(versions=1)),
+        write("k"),
+        create("k"),
+        create("k"),
+        write("l"),
+    )
+    for number, item in enumerate(created):
+        store.commit(writer.submit(item), at_us=START_US + number * SECOND_US)
     later_us = START_US + 2 * limits.RECEIPT_WINDOW_US
     store.commit(writer.submit(write("m")), at_us=later_us)
     store.apply(group(at_us=later_us, trims=True))
@@ -232,8 +238,8 @@ def test_admins_are_rolled_back(tmp_path):
     writer, token = Writer(), Token("t", "a" * 64)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     users = User("root", ("admin",), (token,)), User("ada", ("admin",)), User("ada", deleted=True)
-    for index, one in enumerate((write("k"), *map(mark, users)), 1):
-        group = store.group([writer.submit(one)], FEATURE_LEVEL)
+    for index, item in enumerate((write("k"), *map(mark, users)), 1):
+        group = store.group([writer.submit(item)], FEATURE_LEVEL)
         store.apply([Entry(index, 1, group)], Position(index, 1), None)
     assert store.head.access == (4, 1, 1)
     store.close()
@@ -270,9 +276,9 @@ def visible(store):
     return state, keys, faults, head, {table: tables[table] for table in same}
 
 
-def make_trimmed_history(folder, random):
+def make_trimmed_history(directory, random):
     """Applies a random log with retention; returns what was visible at each commit."""
-    store, time_us = OnRocksDB(folder), START_US
+    store, time_us = OnRocksDB(directory), START_US
     store.commit(Writer().submit(mark(system_records.Rule(versions=1))))
     expected = {}
     for client in range(2, 70):
@@ -343,15 +349,15 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
     assert restored_points
 
 
-def commit_all(folder, *operations, key_prefix=""):
+def commit_all(directory, *operations, key_prefix=""):
     """Commits each operation a day after the previous one, then trims all that no rule keeps."""
-    store = OnRocksDB(folder)
+    store = OnRocksDB(directory)
     for day, operation in enumerate(
         (mark(system_records.Rule("", key_prefix, versions=1)), *operations)
     ):
         command = Writer(day + 1).submit(operation, born_at=day)
-        answer = store.commit(command, at_us=START_US + day * DAY_US)[0]
-        assert answer.commit_ts == day + 1
+        result = store.commit(command, at_us=START_US + day * DAY_US)[0]
+        assert result.commit_ts == day + 1
     sweep(store, START_US + 100 * DAY_US)
     store.close()
 
@@ -400,8 +406,8 @@ def test_exact_time_of_a_commit_includes_it(tmp_path):
     store.commit(Writer(1).submit(write("k")))
     store.commit(Writer(2).submit(write("k"), born_at=1), at_us=time_us)
     store.close()
-    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
-    with rewound(tmp_path, moment) as restored:
+    point = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
+    with rewound(tmp_path, point) as restored:
         assert restored.store.head.commit_ts == 2
-    with pytest.raises(StoreOpenError, match="that early"), rewound(tmp_path, moment.replace(1960)):
+    with pytest.raises(StoreOpenError, match="that early"), rewound(tmp_path, point.replace(1960)):
         pass

@@ -14,7 +14,7 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import delete, group, mark, version_is, write
 
 
-def told(view, *scope, **only):
+def commits_of(view, *scope, **only):
     return [event.commit_ts for event in view.events(*scope, **only)]
 
 
@@ -25,12 +25,12 @@ class TestFilters:
         with store.view() as view:
             for scope in [(None, None), ("default", None)]:
                 shown = [
-                    (event.commit_ts, [one.key for one in event.operations])
+                    (event.commit_ts, [operation.key for operation in event.operations])
                     for event in view.events(*scope, prefix="a/")
                 ]
                 assert shown == [(1, ["a/1"]), (3, ["a/2"])]
-            assert told(view, "default", "a", prefix="a/") == [1]
-            assert told(view, "default", "a", prefix="c") == []
+            assert commits_of(view, "default", "a", prefix="a/") == [1]
+            assert commits_of(view, "default", "a", prefix="c") == []
 
     def test_a_run_is_found_in_its_namespace(self, store, writer):
         run = Metadata(run_id="r")
@@ -39,31 +39,31 @@ class TestFilters:
         store.commit(writer.submit(write("k"), metadata=Metadata(run_id="r2")))
         store.commit(writer.submit(metadata=run))
         with store.view() as view:
-            assert told(view, "default", run_id="r") == [1, 3]
-            assert told(view, "default", run_id="r", newest_first=True) == [3, 1]
-            assert told(view, "default", "b", run_id="r") == [3]
-            assert told(view, "default", None, 2, run_id="r") == [3]
-            assert told(view, "n", run_id="r") == [1]
-            assert told(view, "default", run_id="r2") == [4]
-            assert told(view, "default", run_id="none") == []
+            assert commits_of(view, "default", run_id="r") == [1, 3]
+            assert commits_of(view, "default", run_id="r", newest_first=True) == [3, 1]
+            assert commits_of(view, "default", "b", run_id="r") == [3]
+            assert commits_of(view, "default", None, 2, run_id="r") == [3]
+            assert commits_of(view, "n", run_id="r") == [1]
+            assert commits_of(view, "default", run_id="r2") == [4]
+            assert commits_of(view, "default", run_id="none") == []
 
     def test_effects_of_a_commit_are_found(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(write("k")))
         store.commit(writer.submit(write("k"), metadata=Metadata(caused_by=(1, 2))))
         store.commit(writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(2,))))
         with store.view() as view:
-            assert told(view, caused_by=1) == [3]
-            assert told(view, caused_by=2) == [3, 4]
-            assert told(view, "default", "b", caused_by=2) == [4]
-            assert told(view, caused_by=2, newest_first=True) == [4, 3]
-            assert told(view, caused_by=3) == []
+            assert commits_of(view, caused_by=1) == [3]
+            assert commits_of(view, caused_by=2) == [3, 4]
+            assert commits_of(view, "default", "b", caused_by=2) == [4]
+            assert commits_of(view, caused_by=2, newest_first=True) == [4, 3]
+            assert commits_of(view, caused_by=3) == []
 
     def test_a_view_finds_nothing_that_came_after_it(self, store, writer):
         store.commit(writer.submit(write("k")))
         with store.view() as view:
             later = Metadata(run_id="r", caused_by=(1,))
             store.commit(writer.submit(write("k"), metadata=later))
-            assert told(view, "default", run_id="r") == told(view, caused_by=1) == []
+            assert commits_of(view, "default", run_id="r") == commits_of(view, caused_by=1) == []
 
     def test_run_and_cause_cannot_be_combined(self, store):
         with store.view() as view:
@@ -99,17 +99,20 @@ class TestProofs:
 
 
 def test_a_single_event_comes_without_its_values(store, writer):
-    asked, metadata = version_is("j", 0), Metadata("me", caused_by=(1,))
+    request, metadata = version_is("j", 0), Metadata("me", caused_by=(1,))
     store.commit(writer.submit())
-    made = writer.submit(write("k", b"7"), delete("j"), preconditions=[asked], metadata=metadata)
-    store.commit(made)
+    created = writer.submit(
+        write("k", b"7"), delete("j"), preconditions=[request], metadata=metadata
+    )
+    store.commit(created)
     with store.view() as view:
         event = view.event(2)
         assert (event.commit_ts, event.txn_id, event.metadata) == (2, "t", metadata)
-        assert event.body.preconditions == (asked,)
-        assert [(one.key, one.version, one.kind, one.value) for one in event.operations] == [
-            *(("k", 1, 1, b""), ("j", 1, 0, b""))
-        ]
+        assert event.body.preconditions == (request,)
+        assert [
+            (operation.key, operation.version, operation.kind, operation.value)
+            for operation in event.operations
+        ] == [*(("k", 1, 1, b""), ("j", 1, 0, b""))]
         assert event.hash == view.chain_head
         assert view.event(0) is view.event(-1) is view.event(3) is None
 
@@ -130,8 +133,8 @@ class TestYields:
 
     def yields(self, rows):
         """Returns how often a scan yielded None, and how many rows."""
-        found = list(rows)
-        return found.count(None), len(found) - found.count(None)
+        actual = list(rows)
+        return actual.count(None), len(actual) - actual.count(None)
 
     def test_over_keys_that_were_deleted(self, barren):
         assert self.yields(barren.keys("default", "f", "k")) == (2, 1)
@@ -160,12 +163,15 @@ class TestYields:
         store.apply(group(*[writer.submit(write("k", value)) for value in values]))
         rows = list(store.view().blame("default", "a", fields=True))
         assert [row is None for row in rows] == [True, True, False]
-        assert [(one.field, one.version) for one in rows[-1].fields] == [("x", 1), ("n", self.ROWS)]
+        assert [(field.field, field.version) for field in rows[-1].fields] == [
+            ("x", 1),
+            ("n", self.ROWS),
+        ]
 
     def test_over_many_reads(self, writer):
         store = MemoryStore()
-        asked = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
-        store.apply(group(writer.submit(write("k"), preconditions=asked)))
+        request = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
+        store.apply(group(writer.submit(write("k"), preconditions=request)))
         rows = list(store.view().explain("default", "a", "k"))
         assert [row is None for row in rows] == [True, True, True, False]
         assert len(rows[-1].reads) == self.ROWS
@@ -179,8 +185,8 @@ class TestYields:
         view = store.view()
         assert self.yields(view.blame("default", "a", fields=True)) == (1, 1)
         for name in ("l", "m", "n"):
-            made = write(name, large), write(name, large, agent="b")
-            store.apply(group(writer.submit(*made)))
+            created = write(name, large), write(name, large, agent="b")
+            store.apply(group(writer.submit(*created)))
         last = store.head.commit_ts
         assert self.yields(store.view().diff("default", "a", last, "b", last)) == (2, 0)
 

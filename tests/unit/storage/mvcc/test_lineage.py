@@ -64,8 +64,8 @@ class TestForks:
     def test_versions_are_found_in_any_segment(self, forked, writer):
         forked.commit(writer.submit(write("k", b"7", agent="g"), write("k", b"77", agent="g")))
         with forked.view() as view:
-            found = [view.get_version("default", "g", "k", number) for number in range(6)]
-            values = [None if record is None else record.value for record in found]
+            actual = [view.get_version("default", "g", "k", number) for number in range(6)]
+            values = [None if record is None else record.value for record in actual]
             assert values == [None, b"1", b"5", b"7", b"77", None]
             rows = list(view.versions("default", "g", "k"))
             assert [(row.record.version, row.agent_id) for row in rows] == [
@@ -76,7 +76,7 @@ class TestForks:
     def test_events_are_the_ancestors_followed_by_its_own(self, forked):
         with forked.view() as view:
             shown = [
-                (event.commit_ts, [told.agent_id for told in event.operations])
+                (event.commit_ts, [observed.agent_id for observed in event.operations])
                 for event in view.events("default", "g")
             ]
             assert shown == [(1, ["a", "a"]), (3, ["f"]), (5, ["f", "f"]), (6, ["g"])]

@@ -23,10 +23,10 @@ class History:
         self.store, self._writer, self._group_fields = MemoryStore(), Writer(), group_fields
 
     def commit(self, *operations):
-        ((answer,),) = self._apply(group(self._writer.submit(*operations)))
+        ((result,),) = self._apply(group(self._writer.submit(*operations)))
         while self.store.head.erasures:
             self._apply(group(erases=True))
-        return answer
+        return result
 
     def _apply(self, entry):
         return self.store.apply(structs.replace(entry, **self._group_fields))
@@ -99,8 +99,8 @@ def test_a_later_generation_inherits_everything_again():
 )
 def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(level, erasure, removed):
     history = erased_between_two_forks(level=level)
-    answer = history.commit(mark(erasure), mark(Removal(), agent=removed))
-    assert answer.reason == Reason.INVALID_ARGUMENT
+    result = history.commit(mark(erasure), mark(Removal(), agent=removed))
+    assert result.reason == Reason.INVALID_ARGUMENT
 
 
 def test_fork_does_not_see_erasures_of_keys_it_never_inherited():

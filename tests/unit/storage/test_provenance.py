@@ -45,8 +45,8 @@ def test_equivalent_json_texts_are_the_same(one, other):
 def test_different_values_differ():
     texts = [b"1", b"1.0", b"true", b'"1"', b"null", b"0", b"-0.0", b"0.0", b"false", b"[]", b"{}"]
     texts += [b"[1]", b"[1.0]", b"[true]", b"9007199254740993", b"9007199254740992", b'"true"']
-    for number, one in enumerate(texts):
-        assert [other for other in texts if same(one, other)] == [texts[number]]
+    for number, item in enumerate(texts):
+        assert [other for other in texts if same(item, other)] == [texts[number]]
 
 
 def test_invalid_json_differs_unless_identical():
@@ -74,8 +74,8 @@ def test_restored_value_is_blamed_on_the_restoring_version():
 def test_intervening_delete_or_other_kind_resets_all_fields():
     others = [(Kind.TOMBSTONE.value, b""), (Kind.BYTES.value, b'{"x":1}'), (JSON, b"1")]
     for kind, between in others:
-        found = blamed(b'{"x":1}', between, b'{"x":1}', kinds=[JSON, kind, JSON])
-        assert found == [("x", 3)]
+        actual = blamed(b'{"x":1}', between, b'{"x":1}', kinds=[JSON, kind, JSON])
+        assert actual == [("x", 3)]
 
 
 def test_unchanged_field_is_blamed_on_the_first_version():
@@ -103,12 +103,12 @@ def test_last_duplicate_field_wins():
 
 def walked(start, causes, limit=1000):
     search = CauseSearch(start, "k", limit)
-    found = []
+    actual = []
     while (cause := search.next()) is not None:
-        found.append((cause.commit_ts, cause.distance))
+        actual.append((cause.commit_ts, cause.distance))
         for commit_ts in causes.get(cause.commit_ts, ()):
             search.add(commit_ts)
-    return found
+    return actual
 
 
 def test_commit_without_causes_yields_only_itself():
@@ -140,13 +140,13 @@ def test_memory_is_bounded_and_no_cause_is_missed(seed):
     }
     everything = walked(199, causes)
     assert everything == sorted(everything, key=lambda step: (step[1], -step[0]))
-    search, found = CauseSearch(199, "k", 30), []
+    search, actual = CauseSearch(199, "k", 30), []
     while (cause := search.next()) is not None:
-        found.append((cause.commit_ts, cause.distance))
+        actual.append((cause.commit_ts, cause.distance))
         for commit_ts in causes[cause.commit_ts]:
             search.add(commit_ts)
             assert len(search._next_frontier) <= 60
-    assert found == everything[:30]
+    assert actual == everything[:30]
 
 
 def test_cause_lists_the_keys_read_unless_all_are_relevant():

@@ -27,11 +27,11 @@ from tests.oracle.writing import Writer, create, delete, expect, mark, write
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
-    made = request.param(tmp_path)
-    yield made
-    with made.view() as view:
+    created = request.param(tmp_path)
+    yield created
+    with created.view() as view:
         check_chain(view)
-    made.close()
+    created.close()
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_removed_agent_has_no_keys_but_keeps_its_history(store, writer):
         assert (gone.kind, gone.commit_ts) == (0, 2)
         assert [row.agent_id for row in view.agents("default")] == []
         events = [event.commit_ts for event in view.events("default", "a") if event]
-        assert events == [1, 2], "its last life can be replayed"
+        assert events == [1, 2], "its last generation can be replayed"
 
 
 def test_an_earlier_view_still_lists_it(store, writer):
@@ -78,16 +78,16 @@ def test_reused_name_starts_empty_and_old_preconditions_fail(store, writer):
         (Expectation.UNCHANGED_SINCE, 1),
         (Expectation.VERSION, 0),
     ]:
-        (answer,) = store.commit(
+        (result,) = store.commit(
             writer.submit(write("k"), preconditions=[expect("k", expectation, number)])
         )
-        assert answer.reason == Reason.CONFLICT
+        assert result.reason == Reason.CONFLICT
     with store.view() as view:
         version = view.get("default", "a", "k").version
-    (answer,) = store.commit(
+    (result,) = store.commit(
         writer.submit(write("k"), preconditions=[expect("k", Expectation.VERSION, version)])
     )
-    assert answer.versions == (version + 1,)
+    assert result.versions == (version + 1,)
     assert version > 2, "above all versions there were"
     with store.view() as view:
         assert keys(view) == ["k"]
@@ -112,38 +112,38 @@ def test_removed_name_can_be_reused_for_a_fork(store, writer):
     store.commit(writer.submit(write("own"), write("k", b"old")))
     store.commit(writer.submit(write("k", b"parent", agent="p")))
     store.commit(writer.submit(remove()))
-    (answer,) = store.commit(writer.submit(mark(Fork("p", 2), agent="a")))
-    assert isinstance(answer, Committed)
+    (result,) = store.commit(writer.submit(mark(Fork("p", 2), agent="a")))
+    assert isinstance(result, Committed)
     with store.view() as view:
         assert keys(view) == ["k"]
         assert view.get("default", "a", "k").value == b"parent"
         assert view.get("default", "a", "k", 1).value == b"old"
         assert keys(view, at=1) == ["k", "own"]
-    (answer,) = store.commit(writer.submit(write("k"), delete("own")))
-    assert min(answer.versions) > 1
+    (result,) = store.commit(writer.submit(write("k"), delete("own")))
+    assert min(result.versions) > 1
 
 
 def test_the_highest_version_of_the_cluster_does_not_survive_a_removal(store, writer):
     store.commit(writer.submit(write("k"), write("k")))
     store.commit(writer.submit(remove()))
     stale = expect("k", Expectation.VERSION, 2)
-    (answer,) = store.commit(writer.submit(write("k"), preconditions=[stale]))
-    assert answer.reason == Reason.CONFLICT
+    (result,) = store.commit(writer.submit(write("k"), preconditions=[stale]))
+    assert result.reason == Reason.CONFLICT
 
 
 def test_a_key_changed_with_the_removal_even_if_a_fork_inherits_an_older_value(store, writer):
     a_fork_under_a_removed_name(store, writer)
     for since, holds in (4, False), (6, True):
         unchanged = expect("k", Expectation.UNCHANGED_SINCE, since)
-        (answer,) = store.commit(writer.submit(write("k"), preconditions=[unchanged]))
-        assert isinstance(answer, Committed) == holds
+        (result,) = store.commit(writer.submit(write("k"), preconditions=[unchanged]))
+        assert isinstance(result, Committed) == holds
 
 
 def test_a_skipped_create_reports_the_version_written_before_it(store, writer):
     store.commit(writer.submit(*[write("busy", agent="b")] * 5))
     a_fork_under_a_removed_name(store, writer)
-    (answer,) = store.commit(writer.submit(write("k"), create("k", b"2")))
-    assert answer.versions == (7, 7)
+    (result,) = store.commit(writer.submit(write("k"), create("k", b"2")))
+    assert result.versions == (7, 7)
 
 
 def test_a_fork_shows_nothing_of_an_earlier_generation_of_its_parent(store, writer):
@@ -162,8 +162,8 @@ def test_a_fork_shows_nothing_of_an_earlier_generation_of_its_parent(store, writ
             assert list(view.explain(*fork, "k", at)) == []
             assert list(view.events(*fork, end_ts=at)) == []
             assert [row.key for row in view.diff(*fork, at, "f", 4)] == ["greeting"]
-    (answer,) = store.commit(writer.submit(mark(Fork("f", 1), agent="g")))
-    assert answer.reason == Reason.AGENT_NOT_FOUND
+    (result,) = store.commit(writer.submit(mark(Fork("f", 1), agent="g")))
+    assert result.reason == Reason.AGENT_NOT_FOUND
 
 
 def test_a_fork_of_a_fork_cannot_reach_an_earlier_generation_of_an_ancestor(store, writer):
@@ -175,18 +175,18 @@ def test_a_fork_of_a_fork_cannot_reach_an_earlier_generation_of_an_ancestor(stor
     with store.view() as view:
         assert view.get("default", "f", "k", 2).value == b'"root"'
         assert view.lineage("default", "f", 2) == view.lineage("default", "f")
-    (answer,) = store.commit(writer.submit(mark(Fork("f", 2), agent="g")))
-    assert answer.reason == Reason.AGENT_NOT_FOUND
-    (answer,) = store.commit(writer.submit(mark(Fork("f", 3), agent="g")))
-    assert isinstance(answer, Committed)
+    (result,) = store.commit(writer.submit(mark(Fork("f", 2), agent="g")))
+    assert result.reason == Reason.AGENT_NOT_FOUND
+    (result,) = store.commit(writer.submit(mark(Fork("f", 3), agent="g")))
+    assert isinstance(result, Committed)
 
 
 def test_removing_a_missing_agent_is_rejected(store, writer):
     store.commit(writer.submit(write("k")))
     store.commit(writer.submit(remove()))
     for agent in ("a", "nobody"):
-        (answer,) = store.commit(writer.submit(remove(agent)))
-        assert answer.reason == Reason.AGENT_NOT_FOUND
+        (result,) = store.commit(writer.submit(remove(agent)))
+        assert result.reason == Reason.AGENT_NOT_FOUND
 
 
 def test_removal_ends_the_claim(store, writer):
@@ -233,19 +233,19 @@ def random_history(random, store, writer):
             now.setdefault(agent, {}).pop(key, None)
         elif step == "remove":
             operation = remove(agent)
-            is_refused = now.pop(agent, None) is None
+            is_rejected = now.pop(agent, None) is None
             del alive[agent]
         else:
             operation = mark(Fork(parent, point), agent=agent)
             origin = generations[point].get(parent)
-            is_refused = agent in now or parent not in states[point] or origin.reused_at > point
+            is_rejected = agent in now or parent not in states[point] or origin.reused_at > point
             now[agent] = dict(states[point].get(parent, {}))
-        (answer,) = store.commit(writer.submit(operation))
-        if not isinstance(answer, Committed):
+        (result,) = store.commit(writer.submit(operation))
+        if not isinstance(result, Committed):
             assert step in ("remove", "fork")
-            assert is_refused, (answer, agent, parent, point)
+            assert is_rejected, (result, agent, parent, point)
             continue
-        assert step in ("write", "delete") or not is_refused, (step, agent, parent, point)
+        assert step in ("write", "delete") or not is_rejected, (step, agent, parent, point)
         if step == "fork":
             generation.reused_at = max(origin.removed_at, origin.reused_at)
             for at in range(len(states)):
@@ -270,8 +270,8 @@ def test_every_past_state_is_readable():
         with store.view() as view:
             for at, agents in enumerate(states):
                 for agent in "abc":
-                    found = {r.key: r.value for r in view.scan("default", agent, at=at) if r}
-                    assert found == agents.get(agent, {}), (seed, at, agent)
+                    actual = {r.key: r.value for r in view.scan("default", agent, at=at) if r}
+                    assert actual == agents.get(agent, {}), (seed, at, agent)
                     for key in "kl":
                         record = view.get("default", agent, key, at)
                         value = record.value if record is not None and record.kind else None
@@ -301,7 +301,7 @@ def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
         (explained, *_) = view.explain(*key)
         assert explained.event.values == [b'{"x":1,"y":2}']
         (blamed,) = view.blame("default", "a", fields=True)
-        assert [(one.field, one.commit_ts, one.agent_id) for one in blamed.fields] == [
+        assert [(field.field, field.commit_ts, field.agent_id) for field in blamed.fields] == [
             ("x", 3, "p"),
             ("y", 4, "p"),
         ]
@@ -314,7 +314,7 @@ def test_blame_ignores_writes_of_an_earlier_generation(store, writer):
     store.commit(writer.submit(write("k", b'{"x":1}')))
     with store.view() as view:
         (blamed,) = view.blame("default", "a", fields=True)
-        assert [(one.field, one.commit_ts) for one in blamed.fields] == [("x", 3)]
+        assert [(field.field, field.commit_ts) for field in blamed.fields] == [("x", 3)]
 
 
 def test_read_of_a_removed_key_is_explained_after_the_name_is_reused(store, writer):
@@ -335,8 +335,8 @@ def test_events_up_to_a_point_belong_to_the_generation_at_that_point(store, writ
     store.commit(writer.submit(write("k")))
 
     def events(*bounds, **options):
-        found = view.events("default", "a", *bounds, **options)
-        return [event.commit_ts for event in found if event]
+        actual = view.events("default", "a", *bounds, **options)
+        return [event.commit_ts for event in actual if event]
 
     with store.view() as view:
         assert events(1, 2) == [1, 2]
@@ -348,7 +348,7 @@ def test_events_up_to_a_point_belong_to_the_generation_at_that_point(store, writ
         assert events(2, 6, follows=True) == [2, 5, 6]
 
 
-def told_by(events, view, state):
+def state_from(events, view, state):
     """The state of an agent as a watcher would rebuild it from these events."""
     for event in events:
         for row, value in zip(event.rows, event.values, strict=True):
@@ -356,8 +356,8 @@ def told_by(events, view, state):
                 state = {}
             elif row.key == FORK:
                 fork = decode_system_record(row.agent_id, row.key, row.kind, value)
-                found = view.scan("default", fork.parent_id, at=fork.commit_ts)
-                state = {record.key: record.value for record in found if record}
+                actual = view.scan("default", fork.parent_id, at=fork.commit_ts)
+                state = {record.key: record.value for record in actual if record}
             elif row.kind:
                 state[row.key] = value
             else:
@@ -373,12 +373,14 @@ def test_events_versions_and_explanations_match_the_state_across_generations():
             for at, agent in product(range(1, len(states)), "abc"):
                 if agent not in states[at]:
                     continue
-                later = [one for one in view.events("default", agent, at + 1, follows=True) if one]
-                until = [one for one in view.events("default", agent, end_ts=at) if one]
+                later = [
+                    event for event in view.events("default", agent, at + 1, follows=True) if event
+                ]
+                until = [event for event in view.events("default", agent, end_ts=at) if event]
                 assert list(view.activity.counts("default", agent, [at])) == [len(until)]
                 assert view.activity.ends("default", agent, at)[1] == until[-1].commit_ts
                 now = states[-1].get(agent, {})
-                assert told_by(later, view, dict(states[at][agent])) == now, (seed, at, agent)
+                assert state_from(later, view, dict(states[at][agent])) == now, (seed, at, agent)
                 for key, value in states[at][agent].items():
                     record = view.get("default", agent, key, at)
                     *_, last = view.versions("default", agent, key, end_ts=at)

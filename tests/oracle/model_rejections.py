@@ -15,121 +15,129 @@ def name_of(operation):
     return operation.namespace, operation.agent_id, operation.key
 
 
-def refusal(model, made):
+def rejection(model, created):
     """Returns the conflicts or a Reason; a falsy value if the transaction may commit."""
-    return _conflicts(model, made) or _range_refusal(model, made) or _mark_refusal(model, made)
+    return (
+        _conflicts(model, created)
+        or _check_range(model, created)
+        or _check_system_record(model, created)
+    )
 
 
-def _conflicts(model, made):
-    found = []
-    for asked in made.preconditions:
-        last = model.get((asked.namespace, asked.agent_id, asked.key), model.commit_ts)
+def _conflicts(model, created):
+    actual = []
+    for request in created.preconditions:
+        last = model.get((request.namespace, request.agent_id, request.key), model.commit_ts)
         version = last.version if last else 0
         commit_ts = last.commit_ts if last else 0
         exists = last is not None and last.kind != Kind.TOMBSTONE
-        if asked.expectation == Expectation.UNCHANGED_SINCE:
+        if request.expectation == Expectation.UNCHANGED_SINCE:
             # A removal changes every key, whatever a fork of that name inherits later.
-            removal = model.life(asked.namespace, asked.agent_id, model.commit_ts).after
+            removal = model.generation_at(
+                request.namespace, request.agent_id, model.commit_ts
+            ).after
             commit_ts = max(commit_ts, removal)
         holds = {
-            Expectation.VERSION: version == asked.number,
+            Expectation.VERSION: version == request.number,
             Expectation.ABSENT: not exists,
-            Expectation.UNCHANGED_SINCE: commit_ts <= asked.number,
+            Expectation.UNCHANGED_SINCE: commit_ts <= request.number,
         }
-        if not holds[asked.expectation]:
-            found.append(Conflict(asked, version, commit_ts, exists))
-    return tuple(found)
+        if not holds[request.expectation]:
+            actual.append(Conflict(request, version, commit_ts, exists))
+    return tuple(actual)
 
 
-def _range_refusal(model, made):
+def _check_range(model, created):
     """A range is valid if rereading it gives the same versions; any write is a change.
 
     A fork, a removal or an erasure changes all keys of the agent.
     """
-    for one in made.ranges:
-        if one.commit_ts > model.commit_ts:
+    for item in created.ranges:
+        if item.commit_ts > model.commit_ts:
             return Reason.FUTURE_POINT
-        agent = (one.namespace, one.agent_id)
+        agent = (item.namespace, item.agent_id)
         inherited = [fork.parent_id for fork in model.lineage(*agent, model.commit_ts)]
-        if any(model.erased.get((agent[0], it), 0) > one.commit_ts for it in inherited):
+        if any(model.erased.get((agent[0], it), 0) > item.commit_ts for it in inherited):
             return Reason.CONFLICT
         later = [
             version
             for version in model.versions
             if version.name[:2] == agent
-            and version.commit_ts > one.commit_ts
-            and (version.name[2] in _REMADE or is_read(one, version.name[2]))
+            and version.commit_ts > item.commit_ts
+            and (version.name[2] in _REMADE or is_read(item, version.name[2]))
         ]
         is_remade = any(version.name[2] in _REMADE for version in later)
-        again, before = _reread(model, one, model.commit_ts), _reread(model, one, one.commit_ts)
+        again, before = _reread(model, item, model.commit_ts), _reread(model, item, item.commit_ts)
         assert bool(later) == (is_remade or again != before)
         if later:
             # Reports an erasure, a fork, a removal or the first key by name, in its current state.
             key = min(version.name[2] for version in later)
             first = [version for version in later if version.name[2] == key][-1]
             unchanged = Expectation.UNCHANGED_SINCE.value
-            asked = Precondition(*first.name, unchanged, one.commit_ts)
+            request = Precondition(*first.name, unchanged, item.commit_ts)
             exists = first.kind != Kind.TOMBSTONE
-            return (Conflict(asked, first.version, first.commit_ts, exists),)
+            return (Conflict(request, first.version, first.commit_ts, exists),)
     return None
 
 
-def _reread(model, one, at):
-    versions = model.agent(one.namespace, one.agent_id, at)
+def _reread(model, item, at):
+    versions = model.agent(item.namespace, item.agent_id, at)
     return {
-        version.name[2]: version.version for version in versions if is_read(one, version.name[2])
+        version.name[2]: version.version for version in versions if is_read(item, version.name[2])
     }
 
 
-def is_read(one, key):
-    if not key.startswith(one.prefix) or key[:1] == "\x00":
+def is_read(item, key):
+    if not key.startswith(item.prefix) or key[:1] == "\x00":
         return False
-    if one.reverse:
-        return key >= one.last and (not one.after or key < one.after)
-    return key > one.after and (not one.last or key <= one.last)
+    if item.reverse:
+        return key >= item.last and (not item.after or key < item.after)
+    return key > item.after and (not item.last or key <= item.last)
 
 
-def _mark_refusal(model, made):
-    if max(made.metadata.caused_by, default=0) > model.commit_ts:
+def _check_system_record(model, created):
+    if max(created.metadata.caused_by, default=0) > model.commit_ts:
         return Reason.FUTURE_POINT
     labels_there = {}
-    for operation in made.operations:
+    for operation in created.operations:
         name = name_of(operation)
         if not system_records.is_system_record(*name[1:]):
             continue
         deletes = operation.kind == Kind.TOMBSTONE
-        told = None if deletes else json.loads(operation.value)
+        observed = None if deletes else json.loads(operation.value)
         if operation.key == system_records.FORK:
-            return _fork_refusal(model, operation, *told)
+            return _check_fork(model, operation, *observed)
         if operation.key == system_records.REMOVED:
-            return None if model.lives_now(*name[:2]) else Reason.AGENT_NOT_FOUND
+            return None if model.current_generations(*name[:2]) else Reason.AGENT_NOT_FOUND
         if operation.key == system_records.ERASED:
-            if name[:2] not in model.lives:
+            if name[:2] not in model.generations_by_agent:
                 return Reason.AGENT_NOT_FOUND
-            if told[2] > model.commit_ts:
+            if observed[2] > model.commit_ts:
                 return Reason.FUTURE_POINT
         if operation.key.startswith(system_records.LABEL):
             last = model.get(name, model.commit_ts)
             there = last is not None and last.kind != Kind.TOMBSTONE
             if deletes and not labels_there.get(name, there):
                 return Reason.LABEL_NOT_FOUND
-            if not deletes and model.commit_ts < told < system_records.OWN_COMMIT:
+            if not deletes and model.commit_ts < observed < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
-            written = {one[:2] for one in map(name_of, made.operations) if one[2][:1] != "\x00"}
-            if not deletes and name[:2] not in written and not model.lives_now(*name[:2]):
+            written = {
+                item[:2] for item in map(name_of, created.operations) if item[2][:1] != "\x00"
+            }
+            if not deletes and name[:2] not in written and not model.current_generations(*name[:2]):
                 return Reason.AGENT_NOT_FOUND
             labels_there[name] = not deletes
         if (
             operation.agent_id == system_records.CURSORS
             and not deletes
-            and told[0] > model.commit_ts
+            and observed[0] > model.commit_ts
         ):
             return Reason.FUTURE_POINT
     return None
 
 
-def _fork_refusal(model, operation, parent, point):
-    if model.lives_now(operation.namespace, operation.agent_id):
+def _check_fork(model, operation, parent, point):
+    if model.current_generations(operation.namespace, operation.agent_id):
         return Reason.AGENT_EXISTS
     if point > model.commit_ts:
         return Reason.FUTURE_POINT
@@ -137,7 +145,7 @@ def _fork_refusal(model, operation, parent, point):
         return Reason.AGENT_NOT_FOUND
     forks = model.lineage(operation.namespace, parent, model.commit_ts, point)
     for fork in forks:
-        if model.life(operation.namespace, fork.parent_id, fork.commit_ts).after > point:
+        if model.generation_at(operation.namespace, fork.parent_id, fork.commit_ts).after > point:
             return Reason.AGENT_NOT_FOUND
     if len(forks) >= limits.FORK_DEPTH_MAX:
         return Reason.TOO_LARGE

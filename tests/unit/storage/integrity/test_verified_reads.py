@@ -20,16 +20,16 @@ LATEST = latest_key("default", "a", "k")
 @pytest.fixture
 def store(tmp_path):
     """1 to 4 write k of agent a, 2 with a key of its own; 5 writes agent b, 6 deletes old."""
-    with closing(OnRocksDB(tmp_path)) as made:
-        made.writer = Writer()
-        submit = made.writer.submit
-        made.commit(submit(write("k", b"1"), write("old", b"1")))
-        made.commit(submit(write("k", b"2"), write("once", b"2")))
-        made.commit(submit(write("k", b"3")))
-        made.commit(submit(write("k", b"4")))
-        made.commit(submit(write("k", b"5", agent="b")))
-        made.commit(submit(delete("old")))
-        yield made
+    with closing(OnRocksDB(tmp_path)) as created:
+        created.writer = Writer()
+        submit = created.writer.submit
+        created.commit(submit(write("k", b"1"), write("old", b"1")))
+        created.commit(submit(write("k", b"2"), write("once", b"2")))
+        created.commit(submit(write("k", b"3")))
+        created.commit(submit(write("k", b"4")))
+        created.commit(submit(write("k", b"5", agent="b")))
+        created.commit(submit(delete("old")))
+        yield created
 
 
 def read(store, agent="a", known=(0, b""), at=None):
@@ -37,15 +37,15 @@ def read(store, agent="a", known=(0, b""), at=None):
     with store.view() as view:
         for _ in view.prove("default", agent, (), *known):
             pass
-        found = view.scan("default", agent, at=at)
-        return {one.key: one.value for one in found if one is not None}
+        actual = view.scan("default", agent, at=at)
+        return {item.key: item.value for item in actual if item is not None}
 
 
 def fault(store, **options):
-    with pytest.raises(RequestError) as refused:
+    with pytest.raises(RequestError) as rejected:
         read(store, **options)
-    assert refused.value.reason is Reason.REWRITTEN
-    return refused.value.earliest, str(refused.value)
+    assert rejected.value.reason is Reason.REWRITTEN
+    return rejected.value.earliest, str(rejected.value)
 
 
 def latest(version, commit_ts, kind=Kind.JSON):
@@ -116,7 +116,7 @@ def test_rewritten_event_breaks_the_link_to_the_next(store):
     before, row = (store.rows.get(Table.EVENTS, u64(number)) for number in (4, 5))
     value = store.rows.get(Table.RECORDS, key)
     forged = value[:-1] + b"9"
-    digests = [codec.value_digest(one[codec.RECORD_HEADER_BYTES :]) for one in (value, forged)]
+    digests = [codec.value_digest(item[codec.RECORD_HEADER_BYTES :]) for item in (value, forged)]
     body = row[32:].replace(*digests)
     event = codec.event_hash(before[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(5), event), (Table.RECORDS, key, forged)], [])
@@ -200,7 +200,7 @@ def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
         store.commit(store.writer.submit(mark(Removal())))
         store.commit(store.writer.submit(write("once")))
         assert not any(view.prove("default", "a"))
-        assert [one.value for one in view.scan("default", "a") if one] == [b"4", b"2"]
+        assert [item.value for item in view.scan("default", "a") if item] == [b"4", b"2"]
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
@@ -225,10 +225,10 @@ def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeyp
     writer, last = Writer(2), store.rows.last
 
     def last_before_a_commit(_rows, *place):
-        found = last(*place)
+        actual = last(*place)
         monkeypatch.undo()
         store.commit(writer.submit(write("k", b"9")), at_us=START_US)
-        return found
+        return actual
 
     with store.view() as view:
         list(view.prove("default", "a", (), 0, b""))

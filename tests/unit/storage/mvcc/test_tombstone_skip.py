@@ -21,8 +21,8 @@ KEYS = [f"{first}{second}" for first in "ab" for second in "012345678"]
 
 @pytest.fixture
 def store():
-    with tempfile.TemporaryDirectory(dir=MEMORY) as home, closing(OnRocksDB(Path(home))) as made:
-        yield made
+    with tempfile.TemporaryDirectory(dir=MEMORY) as home, closing(OnRocksDB(Path(home))) as created:
+        yield created
 
 
 def list_keys(view, agent, prefix="", **page):
@@ -39,7 +39,7 @@ class Steps:
         self.views = []
         self.past = [{"p": {}, "f": {}, "g": {}}]
         """The state after each commit."""
-        self.lives = {agent: [(0, 0, "", 0)] for agent in "pfg"}
+        self.generations = {agent: [(0, 0, "", 0)] for agent in "pfg"}
         """The preceding removal, and for a fork its commit, parent and fork point."""
 
     def step(self):
@@ -48,14 +48,14 @@ class Steps:
             parent = self.random.choice(sorted(self.exists))
             operations = [mark(Fork(parent, self.store.store.head.commit_ts), agent=agent)]
             self.held[agent] = dict(self.held[parent])
-            since, *_ = self.lives[agent].pop()
+            since, *_ = self.generations[agent].pop()
             point = len(self.past) - 1
-            self.lives[agent].append((since, point + 1, parent, point))
+            self.generations[agent].append((since, point + 1, parent, point))
         elif agent in self.exists and agent != "p" and self.random.random() < 0.04:
             operations = [mark(Removal(), agent=agent)]
             self.held[agent] = {}
             self.exists.discard(agent)
-            self.lives[agent].append((len(self.past), 0, "", 0))
+            self.generations[agent].append((len(self.past), 0, "", 0))
         else:
             keys = self.random.sample(KEYS, self.random.choice((1, 3, 9)))
             drops = self.random.random() < 0.7
@@ -71,9 +71,9 @@ class Steps:
 
     def at(self, agent, commit_ts):
         """The state of an agent, or of its parent before the fork."""
-        _, forked_at, parent, point = [life for life in self.lives[agent] if life[0] <= commit_ts][
-            -1
-        ]
+        _, forked_at, parent, point = [
+            generation for generation in self.generations[agent] if generation[0] <= commit_ts
+        ][-1]
         if commit_ts < forked_at:
             return self.at(parent, min(commit_ts, point))
         return self.past[commit_ts][agent]

@@ -14,17 +14,17 @@ def look(gaps, live, key):
     """Finds the next live key as a scan does, and caches the gap before it."""
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
-    found = min((one for one in live if one >= end), default=None)
-    gaps.add(begin, found or b"\xff", writes)
-    assert found == min((one for one in live if one > key), default=None)
+    actual = min((item for item in live if item >= end), default=None)
+    gaps.add(begin, actual or b"\xff", writes)
+    assert actual == min((item for item in live if item > key), default=None)
 
 
 def look_back(gaps, live, key):
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
-    found = max((one for one in live if one <= begin), default=None)
-    gaps.add(found or b"\0", end, writes)
-    assert found == max((one for one in live if one < key), default=None)
+    actual = max((item for item in live if item <= begin), default=None)
+    gaps.add(actual or b"\0", end, writes)
+    assert actual == max((item for item in live if item < key), default=None)
 
 
 @given(STEPS)

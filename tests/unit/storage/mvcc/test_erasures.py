@@ -17,9 +17,9 @@ from tests.oracle.writing import Writer, expect, group, mark, write
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
-    made = request.param(tmp_path)
-    yield made
-    made.close()
+    created = request.param(tmp_path)
+    yield created
+    created.close()
 
 
 @pytest.fixture
@@ -37,8 +37,8 @@ def go_on(store):
 
 
 def erase(store, writer, agent="a", **scope):
-    (answer,) = store.commit(writer.submit(mark(Erasure(**scope), agent=agent)))
-    assert isinstance(answer, Committed)
+    (result,) = store.commit(writer.submit(mark(Erasure(**scope), agent=agent)))
+    assert isinstance(result, Committed)
     return go_on(store)
 
 
@@ -118,8 +118,8 @@ def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store,
     store.commit(writer.submit(mark(Erasure(), agent="a")))
     attempts = [writer.submit(write("k", agent=agent)) for agent in "af"]
     for attempt in attempts:
-        (answer,) = store.commit(attempt)
-        assert answer.reason == Reason.OVERLOADED
+        (result,) = store.commit(attempt)
+        assert result.reason == Reason.OVERLOADED
     caused = writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(1,)))
     assert isinstance(store.commit(caused)[0], Committed)
     with store.view() as view:
@@ -141,10 +141,10 @@ def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store,
 def test_earlier_preconditions_fail_after_erasure(store, writer):
     store.commit(writer.submit(write("k")))
     erase(store, writer)
-    (answer,) = store.commit(
+    (result,) = store.commit(
         writer.submit(write("k"), preconditions=[expect("k", Expectation.VERSION, 1)])
     )
-    assert answer.reason == Reason.CONFLICT
+    assert result.reason == Reason.CONFLICT
 
 
 def test_retry_returns_the_original_result_after_erasure(store, writer):
@@ -177,8 +177,8 @@ def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
         assert keys(view, at=1) == keys(view, "f") == ["l"]
         assert [row.agent_id for row in view.agents("default")] == ["f"], "it stays removed"
         assert [event.commit_ts for event in view.events("default", "a") if event] == [1, 3, 4]
-    (answer,) = store.commit(writer.submit(mark(Fork("f", 2), agent="a")))
-    assert isinstance(answer, Committed)
+    (result,) = store.commit(writer.submit(mark(Fork("f", 2), agent="a")))
+    assert isinstance(result, Committed)
     with store.view() as view:
         check_chain(view)
         assert keys(view) == ["l"]
@@ -201,8 +201,8 @@ def test_erasure_between_generations_belongs_to_neither(store, writer):
     store.commit(writer.submit(mark(Fork("p", 4), agent="a")))
 
     def events(*bounds, **options):
-        found = view.events("default", "a", *bounds, **options)
-        return [event.commit_ts for event in found if event]
+        actual = view.events("default", "a", *bounds, **options)
+        return [event.commit_ts for event in actual if event]
 
     with store.view() as view:
         assert events() == [1, 4, 5]
