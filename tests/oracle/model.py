@@ -178,7 +178,7 @@ class Model:
             return 0
         return self._last_erasure(namespace, generation.fork[0], min(at, generation.fork[1]))
 
-    def _erase(self, agent, generation, key, prefix, before, *, removes):
+    def _erase(self, agent, current, key, prefix, before, *, removes):
         """Erases what is readable through the agent, and deletes keys with such a value."""
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
@@ -200,8 +200,8 @@ class Model:
         for record in () if removes else held:
             deleted = Operation(*agent, record.key, 0, b"")
             self.versions.append(Version(deleted, record.version + 1, commit_ts, time_us))
-            self.versions[-1].in_event, self.versions[-1].read_through = None, (generation,)
-            generation.versions.append(self.versions[-1])
+            self.versions[-1].in_event, self.versions[-1].read_through = None, (current,)
+            current.versions.append(self.versions[-1])
 
     def _forget(self, time_us):
         for _ in range(limits.RECEIPT_GROUPS_EXPIRED_MAX):

@@ -259,11 +259,11 @@ class StateStore:
         """
         groups = [(entry, codec.decode_group(entry.payload)) for entry in entries]
         *earlier, last = batches(groups)
-        answers: list[Sequence[Answer]] = []
+        results: list[Sequence[Answer]] = []
         for batch in earlier:
             reached = batch[-1][0]
-            answers += self._apply(batch, Position(reached.index, reached.term), None)
-        return answers + self._apply(last, position, configuration)
+            results += self._apply(batch, Position(reached.index, reached.term), None)
+        return results + self._apply(last, position, configuration)
 
     def _apply(
         self,
@@ -275,12 +275,12 @@ class StateStore:
         started_s = time.monotonic()
         engine = Engine(self._engine_view)
         index = self._state.index
-        answers: list[Sequence[Answer]] = []
+        results: list[Sequence[Answer]] = []
         for entry, group in entries:
             if entry.index <= index:
                 raise InvariantViolation(f"entry {entry.index} comes after {index}")
             index = entry.index
-            answers.append(engine.apply(group, index))
+            results.append(engine.apply(group, index))
         if position.index < index:
             raise InvariantViolation(f"position {position.index} is before entry {index}")
         puts, deletes, head, latest, live, leases = engine.effects()
@@ -300,7 +300,7 @@ class StateStore:
             self._on_leases(leases)
         if entries and entries[0][1].trims:
             self.trimming_s = time.monotonic() - started_s
-        return answers
+        return results
 
     def sync(self) -> None:
         """Makes the applied state durable; from now on an older state is rejected at open."""

@@ -178,7 +178,7 @@ class StateView:
     def get_version(
         self, namespace: str, agent_id: str, key: str, version: int, at: int | None = None
     ) -> Record | None:
-        """Returns a version by its number, or None; at: only versions up to this one."""
+        """Returns a version by its number, up to `at`, or None."""
         ref = self._records.version(namespace, agent_id, key, version, self._clip(at))
         return None if ref is None else self._records.record(key, ref)
 
@@ -196,8 +196,8 @@ class StateView:
         `reverse` reverses the order; `after` starts after that key in the chosen order.
         """
         scan = PrefixScan(prefix, after, reverse)
-        for found in self._records.live(namespace, agent_id, scan, self._clip(at)):
-            yield None if found is None else found[0]
+        for entry in self._records.live(namespace, agent_id, scan, self._clip(at)):
+            yield None if entry is None else entry[0]
 
     def scan(
         self,
@@ -210,29 +210,29 @@ class StateView:
     ) -> Iterator[Record | None]:
         """Like `keys`, but yields the records."""
         record, scan = self._records.record, PrefixScan(prefix, after, reverse)
-        for found in self._records.live(namespace, agent_id, scan, self._clip(at)):
-            yield None if found is None else record(*found)
+        for entry in self._records.live(namespace, agent_id, scan, self._clip(at)):
+            yield None if entry is None else record(*entry)
 
     def agents(
         self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
     ) -> Iterator[AgentRow]:
         """Yields the agents, including those without keys, ordered like `keys`."""
-        inside = namespace_key(namespace)
-        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
+        scope = namespace_key(namespace)
+        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, scope):
             generation = generations.decode_agent(row)
             if generation.removed_at > self.commit_ts:
                 generation = self._lineage.generation_at(key, self.commit_ts) or generation
             if 0 < generation.first_commit_ts <= self.commit_ts:
-                yield AgentRow(last_name(key, len(inside)), generation.first_commit_ts)
+                yield AgentRow(last_name(key, len(scope)), generation.first_commit_ts)
 
     def removed_agents(
         self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
     ) -> Iterator[AgentRow | None]:
         """Yields the agents that were removed and whose names are not in use, ordered as `keys`."""
-        inside = namespace_key(namespace)
+        scope = namespace_key(namespace)
         yield_point = YieldPoint()
-        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, inside):
-            agent_id = last_name(key, len(inside))
+        for key, row in PrefixScan(prefix, after, reverse).walk(self._rows, Table.AGENTS, scope):
+            agent_id = last_name(key, len(scope))
             if (
                 generations.decode_agent(row).removed_at
                 and self.removed_at(namespace, agent_id)
@@ -288,8 +288,8 @@ class StateView:
         """
         if time_us < 0:
             return 0
-        found = self._rows.last(Table.TIMES, u64(time_us))
-        commit_ts = 0 if found is None else min(number_of(found[1]), self.commit_ts)
+        row = self._rows.last(Table.TIMES, u64(time_us))
+        commit_ts = 0 if row is None else min(number_of(row[1]), self.commit_ts)
         if not self._lineage.trims:
             return commit_ts
         return last_by(self._rows, time_us, commit_ts, self.commit_ts, before_compacted=first)
@@ -385,7 +385,7 @@ class StateView:
         else:
             walk = events.every(first, last, newest_first)
         scope = events.scope(namespace, segments, prefix)
-        found = events.select(
+        selected = events.select(
             walk,
             replace(scope, later_erasures=later) if later else scope,
             with_proof=with_proof,
@@ -393,10 +393,10 @@ class StateView:
             complete=(first, last) if complete else None,
         )
         if with_reads or with_before:
-            found = self._history.with_context(found, reads=with_reads, before=with_before)
+            selected = self._history.with_context(selected, reads=with_reads, before=with_before)
         if prefix or len(lineage) > 1:
-            found = with_erasures(self._rows, found, lineage, later, prefix)
-        return found
+            selected = with_erasures(self._rows, selected, lineage, later, prefix)
+        return selected
 
     def links(self, start_ts: int = 1, end_ts: int | None = None) -> Iterator[Event]:
         """Yields all events for chain verification: commit_ts, hashes and canonical bytes.

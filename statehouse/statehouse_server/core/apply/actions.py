@@ -79,7 +79,7 @@ class Writes:
         except _RejectedError as error:
             self.rejected = error.rejected
 
-    def answer(self, committed: Committed) -> Committed:
+    def result(self, committed: Committed) -> Committed:
         """Extends the result of the plain writes to cover every operation of the transaction."""
         written = iter(committed.versions)
         count = len(self.operations) + len(self._skipped)

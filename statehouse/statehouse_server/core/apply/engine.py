@@ -110,14 +110,14 @@ class Engine:
         is_trimming = group.trims and not self._erasures
         groups = limits.TRIMMED_RECEIPT_GROUPS_MAX if is_trimming else _GROUPS_EXPIRED_MAX
         sessions.expire(time_us, before, groups)
-        answers = [self._submit(encoded, time_us, index) for encoded in group.submissions]
+        results = [self._submit(encoded, time_us, index) for encoded in group.submissions]
         commits.end_group(before)
         if group.erases and self._erasures:
             self._erase(index)
         elif is_trimming and not self._erasures:
             self._trim(time_us)
         sessions.end_group(index, time_us, commits.commit_ts)
-        return answers
+        return results
 
     def effects(self) -> Effects:
         """Returns all changes; the engine cannot be used again."""
@@ -182,21 +182,21 @@ class Engine:
         if isinstance(earlier, Rejected):
             return earlier
         if earlier is not None:
-            return self._repeat_answer(earlier, submission, transaction)
+            return self._repeat_result(earlier, submission, transaction)
         if self._erasures:
             erased = self._erased_agent(transaction)
             if erased:
                 # No receipt is stored, so the client can retry with the same op id.
                 return preconditions.erasing(erased)
-        answer: Answer | None = self._check(
+        result: Answer | None = self._check(
             transaction, submission.read_at, index, has_system=has_system
         )
-        if answer is None:
-            answer = self._commit(transaction, submission.user, index, has_system=has_system)
-        self._sessions.remember(submission, transaction, answer, index)
-        return answer
+        if result is None:
+            result = self._commit(transaction, submission.user, index, has_system=has_system)
+        self._sessions.remember(submission, transaction, result, index)
+        return result
 
-    def _repeat_answer(
+    def _repeat_result(
         self, receipt: Receipt, submission: Submission, transaction: Transaction
     ) -> Answer:
         """Returns the original result of a retried op id, if the transaction is the same."""
@@ -205,8 +205,8 @@ class Engine:
             same = fingerprint(submission.transaction) == original
             return rejected if same else preconditions.op_id_reused(transaction.sequence)
         event = codec.decode_event(self._commits.event_row(receipt))
-        answer = repeated_answer(event, transaction, submission.user, self._commits.records)
-        return answer or preconditions.op_id_reused(transaction.sequence)
+        result = repeated_answer(event, transaction, submission.user, self._commits.records)
+        return result or preconditions.op_id_reused(transaction.sequence)
 
     def _check(
         self, transaction: Transaction, read_at: int, index: int, *, has_system: bool
@@ -243,12 +243,12 @@ class Engine:
                 return self._commit_actions(transaction, user, index, has_system=has_system)
         if has_system:
             self._apply_system_records(operations, index)
-        answer = commits.commit(transaction, operations, commits.salts, user)
+        result = commits.commit(transaction, operations, commits.salts, user)
         if has_system and operations[0].key == system_records.ERASED:
-            self._begin_erasure(operations[0], answer)
+            self._begin_erasure(operations[0], result)
         if has_system and operations[-1].key == system_records.REMOVED:
             self._remove(operations[-1])
-        return answer
+        return result
 
     def _commit_actions(
         self, transaction: Transaction, user: str, index: int, *, has_system: bool
@@ -261,10 +261,10 @@ class Engine:
         if has_system:
             self._apply_system_records(transaction.operations, index)
         salts, actions = iter(writes.salts), tuple(writes.actions)
-        answer = commits.commit(transaction, writes.operations, salts, user, actions)
+        result = commits.commit(transaction, writes.operations, salts, user, actions)
         for key, ttl_us in writes.ttls():
-            self._timers.start_expiry(key, answer.committed_at_us + ttl_us, answer.commit_ts)
-        return writes.answer(answer)
+            self._timers.start_expiry(key, result.committed_at_us + ttl_us, result.commit_ts)
+        return writes.result(result)
 
     def _apply_system_records(self, operations: tuple[Operation, ...], index: int) -> None:
         """Applies the side effects of system records: pins, forks, leases and counters."""
@@ -324,14 +324,14 @@ class Engine:
 
     # -- Erasures
 
-    def _begin_erasure(self, operation: Operation, answer: Committed) -> None:
+    def _begin_erasure(self, operation: Operation, result: Committed) -> None:
         agent_id, key = operation.agent_id, operation.key
         system_record = system_records.decode_system_record(
             agent_id, key, operation.kind, operation.value
         )
         agent = agent_key(operation.namespace, agent_id)
         if isinstance(system_record, system_records.Erasure):
-            job = new_job(agent, system_record, answer.commit_ts, answer.committed_at_us)
+            job = new_job(agent, system_record, result.commit_ts, result.committed_at_us)
             self._commits.puts.append(job)
             self._erasing.add(agent)
             self._erasures += 1

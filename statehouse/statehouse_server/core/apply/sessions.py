@@ -74,7 +74,7 @@ class Sessions:
         return receipt
 
     def remember(
-        self, submission: Submission, transaction: Transaction, answer: Answer, index: int
+        self, submission: Submission, transaction: Transaction, result: Answer, index: int
     ) -> None:
         """Stores the result of an op id that `find_receipt` found to be new."""
         client_id, sequence = transaction.client_id, transaction.sequence
@@ -86,10 +86,10 @@ class Sessions:
             receipts = self._new[client_id] = Receipts({}, {})
             self._changed.add(client_id)
             session.last_index = index
-        if isinstance(answer, Committed):
-            receipts.committed[sequence] = answer.commit_ts
+        if isinstance(result, Committed):
+            receipts.committed[sequence] = result.commit_ts
         else:
-            receipts.rejected[sequence] = codec.fingerprint(submission.transaction), answer
+            receipts.rejected[sequence] = codec.fingerprint(submission.transaction), result
         if sequence > session.highest:
             session.highest = sequence
         if submission.acknowledged_through > session.acknowledged:
