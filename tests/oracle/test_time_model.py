@@ -37,9 +37,9 @@ steps = st.one_of(
         st.lists(writes, min_size=1, max_size=3),
         st.sampled_from(["no proof", "proof", "old proof"]),
     ),
-    st.tuples(st.sampled_from(["take", "pass on", "take and return", "return"]), leases),
+    st.tuples(st.sampled_from(["acquire", "transfer", "acquire and release", "release"]), leases),
     st.tuples(st.just("renew"), leases, st.booleans()),
-    st.tuples(st.just("end"), st.integers(0, 3)),
+    st.tuples(st.just("expire"), st.integers(0, 3)),
     st.tuples(st.just("fork"), agents),
     st.tuples(st.just("remove"), agents, st.booleans()),
 )
@@ -110,7 +110,7 @@ class Model:
         return result
 
     def _acquire(self, lease):
-        taken = _taken(lease)
+        taken = _acquired(lease)
         if lease in self.held:
             return self._rejected(Reason.LEASE_HELD, taken)
         result = self._committed(taken)
@@ -118,7 +118,7 @@ class Model:
         return result
 
     def _transfer(self, lease):
-        operations = _returned(lease), _taken(lease)
+        operations = _released(lease), _acquired(lease)
         if lease not in self.held:
             return self._rejected(_lost(lease), *operations)
         result = self._committed(*operations)
@@ -126,7 +126,7 @@ class Model:
         return result
 
     def _acquire_and_release(self, lease):
-        operations = _taken(lease), _returned(lease)
+        operations = _acquired(lease), _released(lease)
         if lease in self.held:
             return self._rejected(Reason.LEASE_HELD, *operations)
         self.begun.add(lease[0])
@@ -134,8 +134,8 @@ class Model:
 
     def _release(self, lease):
         if self.held.pop(lease, None) is None:
-            return self._rejected(_lost(lease), _returned(lease))
-        return self._committed(_returned(lease))
+            return self._rejected(_lost(lease), _released(lease))
+        return self._committed(_released(lease))
 
     def _renew(self, lease, is_old):
         held = self.held.get(lease)
@@ -208,11 +208,11 @@ class Model:
         self.begun.add(lease[0])
 
 
-def _taken(lease):
+def _acquired(lease):
     return mark(Lease(lease[1], "me", TTL_US), agent=lease[0])
 
 
-def _returned(lease):
+def _released(lease):
     return mark(Lease(lease[1]), agent=lease[0])
 
 
@@ -223,7 +223,9 @@ def _lost(lease):
 @settings(max_examples=60, deadline=None)
 @given(histories)
 # A removed agent's claim leaves a row, and its next generation inherits a lease record.
-@example([([("take", ("a", "")), ("remove", "a", True), ("take", ("b", "")), ("fork", "b")], 0)])
+@example(
+    [([("acquire", ("a", "")), ("remove", "a", True), ("acquire", ("b", "")), ("fork", "b")], 0)]
+)
 def test_expirations_match_the_model(history):
     model, store, clock_us, groups = Model(), MemoryStore(), START_US, []
     for tried, step_us in history:

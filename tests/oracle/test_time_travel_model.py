@@ -40,7 +40,7 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
 from tests.oracle.paging import in_pages
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.test_against_the_model import _shown, _told
+from tests.oracle.test_against_the_model import _observed, _shown
 from tests.oracle.writing import (
     START_US,
     add,
@@ -218,7 +218,7 @@ def compare_log(seed, store):
         ]
         results = store.apply(*groups)
         assert results == [one_by_one.apply(item)[0] for item in groups]
-        assert [[_told(result) for result in item] for item in results] == [
+        assert [[_observed(result) for result in item] for item in results] == [
             expected for _, _, expected in batch
         ]
         while one_by_one.head.erasures:
