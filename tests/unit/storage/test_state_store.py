@@ -221,7 +221,7 @@ class TestFormat:
         [
             (META_FORMAT, b"5", "format '5', and this release supports only 4"),
             (META_FORMAT, None, "format none"),
-            (META_STATE, b"\xff", "damaged: malformed state row"),
+            (META_STATE, b"\xff", "corrupt: malformed state row"),
             (META_STATE, None, "has lost its metadata"),
             (
                 META_STATE,
