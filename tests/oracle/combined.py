@@ -162,7 +162,7 @@ class Scenario:
             self.restore("--no-erasures", "--at", point)
         except RuntimeError as error:
             is_trimmed = any(point < end for end in self.steps.model.trimmable.values())
-            if not (is_trimmed and "a rule of retention" in str(error)):
+            if not (is_trimmed and "a retention rule" in str(error)):
                 raise
             self.steps.counts["restore rejected as trimmed"] += 1
             self.node.data = data
