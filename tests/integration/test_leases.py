@@ -149,7 +149,9 @@ def test_revoked_claim_raises_stale_owner_error(client):
     claim.acquire()
     client.revoke_lease("a")
     with client.claim("a", holder="next"):
-        with pytest.raises(StaleOwnerError, match="the claim of agent 'a' has expired or was released"):
+        with pytest.raises(
+            StaleOwnerError, match="the claim of agent 'a' has expired or was released"
+        ):
             claim.put("k", 1)
         with pytest.raises(StaleOwnerError):
             claim.release()
