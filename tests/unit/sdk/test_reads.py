@@ -223,7 +223,7 @@ def test_verified_reads_refuse_what_was_changed_on_disk(tmp_path):
             head = await client.head()
             assert (await client.get_state("a", "goal", verified=head)).value == "water"
             stranger = Head(head.commit_ts, bytes(32))
-            with pytest.raises(HistoryRewrittenError, match="another commit") as refused:
+            with pytest.raises(HistoryRewrittenError, match="differs from the commit") as refused:
                 await client.get_state("b", "goal", verified=stranger)
             assert refused.value.commit_ts == 2
             lagging = {"commit_ts": 9, "chain_hash": bytes(32)}
