@@ -29,7 +29,7 @@ services:
       <<: *cluster
       STATEHOUSE_NAME: n1
       STATEHOUSE_ADVERTISE: n1:50051
-      STATEHOUSE_SECURE: /etc/statehouse/secure/n1
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n1
     volumes: ["n1:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
   n2:
     <<: *node
@@ -37,7 +37,7 @@ services:
       <<: *cluster
       STATEHOUSE_NAME: n2
       STATEHOUSE_ADVERTISE: n2:50051
-      STATEHOUSE_SECURE: /etc/statehouse/secure/n2
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n2
     volumes: ["n2:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
   n3:
     <<: *node
@@ -45,7 +45,7 @@ services:
       <<: *cluster
       STATEHOUSE_NAME: n3
       STATEHOUSE_ADVERTISE: n3:50051
-      STATEHOUSE_SECURE: /etc/statehouse/secure/n3
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n3
     volumes: ["n3:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
 
 volumes: {n1: , n2: , n3: , secure: }

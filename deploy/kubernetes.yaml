@@ -71,7 +71,7 @@ spec:
                 statehouse-1=statehouse-1.statehouse:51051,\
                 statehouse-2=statehouse-2.statehouse:51051"
             - {name: STATEHOUSE_HTTP_LISTEN, value: "0.0.0.0:9464"}
-            - {name: STATEHOUSE_SECURE, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
+            - {name: STATEHOUSE_CERTS_DIR, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
             # For `kubectl exec`.
             - {name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/admin.toml}
           # No livenessProbe: a node exits by itself on a fatal error, and one that is waiting

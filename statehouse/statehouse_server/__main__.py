@@ -1,9 +1,9 @@
-"""Starts `statehoused`, also as `python -m statehouse_server`."""
+"""Entry point of `statehoused` and `python -m statehouse_server`."""
 
 import os
 import signal
 
-# Ctrl-C while modules load: an exception would be told as a traceback, or be lost in an import.
+# A KeyboardInterrupt during imports would print a traceback, or be swallowed.
 _python_handler = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 
 from statehouse_server.daemon import main  # noqa: E402  # the handler is set above

@@ -1,4 +1,4 @@
-"""Parses host:port addresses, IPv6 in brackets, and says which ones other machines can reach."""
+"""Parsing and classification of host:port addresses. IPv6 hosts are written in brackets."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ class Address(NamedTuple):
         return f"{host}:{self.port}"
 
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it; false for every name but localhost."""
+        """Whether this is a loopback address. The only host name that qualifies is localhost."""
         if self.host == "localhost":
             return True
-        number = _number(self.host)
-        return number is not None and number.is_loopback
+        ip = _ip_address(self.host)
+        return ip is not None and ip.is_loopback
 
     def is_wildcard(self) -> bool:
-        """Whether it means "every address of this machine": fit to listen on, not to connect to."""
-        number = _number(self.host)
-        return number is not None and number.is_unspecified
+        """Whether this is 0.0.0.0 or ::, which can be bound but not connected to."""
+        ip = _ip_address(self.host)
+        return ip is not None and ip.is_unspecified
 
 
 def parse(text: str, *, port_zero: bool = False) -> Address:
-    """Parses host:port; ValueError says what is wrong. `port_zero` allows port 0."""
+    """Parse host:port, or raise ValueError. `port_zero` allows port 0."""
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
-        if _number(host) is None:
+        if _ip_address(host) is None:
             raise ValueError(f"{text!r} is not a host:port address")
     elif ":" in host:
         raise ValueError(f"{text!r}: write an IPv6 address in brackets, [::1]:50051")
@@ -46,12 +46,12 @@ def parse(text: str, *, port_zero: bool = False) -> Address:
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) < 65536):
         raise ValueError(f"{text!r}: the port must be a number below 65536")
     if int(port) == 0 and not port_zero:
-        raise ValueError(f"{text!r}: nobody can connect to port 0")
+        raise ValueError(f"{text!r}: port 0 is not allowed here")
     return Address(host, int(port))
 
 
-def named(text: str) -> tuple[str, str]:
-    """Splits name=host:port, without a look at either; ValueError if there is no name."""
+def split_name(text: str) -> tuple[str, str]:
+    """Split name=host:port without validating either part. Raises ValueError without "="."""
     name, equals, address = text.partition("=")
     if not equals:
         raise ValueError(f"{text.strip()!r} is not name=host:port")
@@ -59,11 +59,11 @@ def named(text: str) -> tuple[str, str]:
 
 
 def is_local(address: str) -> bool:
-    """Whether only this machine can reach the address; its port may be 0."""
+    """Whether the address is a loopback address. Its port may be 0."""
     return parse(address, port_zero=True).is_loopback()
 
 
-def _number(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(host)
     except ValueError:

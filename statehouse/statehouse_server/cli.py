@@ -1,4 +1,4 @@
-"""Defines the options of a node, and the commands for a cluster that cannot start by itself."""
+"""The options of `statehoused`, and its disaster recovery commands `recover` and `restore`."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from statehouse_cluster.network.certificates import CertificateError, NodeCertif
 
 from statehouse_server import addresses, config, process
 from statehouse_server.logs import Log
-from statehouse_server.recovery import force_new_cluster as new_cluster
-from statehouse_server.recovery import restore as restoring
+from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.repeat_erasures import read_list
+from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 if TYPE_CHECKING:
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 _log = Log("certificates")
 
 _EPOCH_MAX = 2**52
-"""Epochs stay exact where JSON numbers are floats."""
+"""Keeps epochs exact for JSON parsers that use floats."""
 
-_REFUSALS = (
+_EXPECTED_ERRORS = (
     BackupError,
     CertificateError,
     BootstrapError,
@@ -50,19 +50,19 @@ _REFUSALS = (
     OSError,
     StoreFailedError,
     StoreOpenError,
-    new_cluster.RecoveryRefused,
+    force_new_cluster.RecoveryError,
     recovery.DivergedError,
 )
 
 
 def settings(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds an option for each setting, and --config; options that are not given stay None."""
+    """Add --config and an option for each setting. Options that are not passed are None."""
     command = click.option(
         "--config",
         "file",
         type=click.Path(dir_okay=False, path_type=Path),
         envvar="STATEHOUSE_CONFIG",
-        help="A TOML file of settings, named as in --print-config. [STATEHOUSE_CONFIG]",
+        help="TOML configuration file, with the keys of --print-config. [STATEHOUSE_CONFIG]",
     )(command)
     for setting in reversed(dataclasses.fields(config.NodeConfig)):
         is_switch = isinstance(setting.default, bool)
@@ -71,6 +71,7 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
             setting.name,
             default=None,
             is_flag=is_switch,
+            metavar=setting.metadata["metavar"],
             flag_value=True if is_switch else None,
             help=f"{setting.metadata['text']} [{setting.metadata['variable']}]",
         )(command)
@@ -78,7 +79,7 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
-    """The settings in effect; click shows what is wrong with them, with exit code 1."""
+    """Load the effective settings. An invalid setting exits with code 1."""
     given = {name: value for name, value in flags.items() if value is not None}
     try:
         return config.load(given, os.environ, file)
@@ -86,8 +87,8 @@ def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
         raise click.ClickException(str(error)) from None
 
 
-def shown(effective: config.Effective) -> str:
-    """Formats settings as TOML, each with its source as a comment."""
+def format_config(effective: config.Effective) -> str:
+    """Format settings as TOML, each with its source as a comment."""
     lines = []
     for setting in dataclasses.fields(config.NodeConfig):
         value = getattr(effective.config, setting.name)
@@ -96,7 +97,7 @@ def shown(effective: config.Effective) -> str:
 
 
 def as_toml(value: object) -> str:
-    """Formats the value of a setting."""
+    """Format a setting's value as TOML."""
     if isinstance(value, int | float):
         return json.dumps(value)
     if isinstance(value, Mapping):
@@ -106,42 +107,44 @@ def as_toml(value: object) -> str:
 
 
 def secured(settings: config.NodeConfig) -> config.NodeConfig:
-    """The settings of a node, with certificates that it makes now if it secures itself.
+    """Return the settings, after generating certificates if `secures_itself` is true.
 
-    It is an authority of its own then, with a folder as `statehousectl cert init` makes it.
+    The node then acts as its own CA, with the directory layout of `statehousectl cert init`.
     """
     if not settings.secures_itself:
         return settings
-    folder = settings.data_dir / new_cluster.OWN_AUTHORITY
+    directory = settings.data_dir / force_new_cluster.OWN_AUTHORITY
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
     hosts = [address.host]
     if address.is_wildcard():
         hosts = ["localhost", address.host, socket.gethostname()]
     now = datetime.fromtimestamp(time.time_ns() // 10**9, UTC)
     try:
-        if not folder.exists():
-            CertificateAuthority.create(folder, {settings.name: hosts}, address.port, now, CA_DAYS)
-        elif (folder / "ca.key").exists():  # An operator may have taken it away.
-            # The node may have another address than before.
-            CertificateAuthority(folder, now, CA_DAYS).issue_node(settings.name, hosts)
+        if not directory.exists():
+            CertificateAuthority.create(
+                directory, {settings.name: hosts}, address.port, now, CA_DAYS
+            )
+        elif (directory / "ca.key").exists():  # An operator may have moved it offline.
+            # Reissue the certificate, because the address may have changed.
+            CertificateAuthority(directory, now, CA_DAYS).issue_node(settings.name, hosts)
     except CAError as error:
         raise CertificateError(str(error)) from None
-    _log.info("This node secures itself; clients need", credentials=folder / "admin.toml")
-    return dataclasses.replace(settings, secure=str(folder / settings.name))
+    _log.info("Using self-generated certificates", credentials=directory / "admin.toml")
+    return dataclasses.replace(settings, certs_dir=str(directory / settings.name))
 
 
 def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
-    """The certificates of a node, if it has some; raises CertificateError."""
-    if not settings.secure:
+    """Load the node's certificates, or return None without TLS. Raises CertificateError."""
+    if not settings.certs_dir:
         return None
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
     hosts = [] if address.is_wildcard() else [address.host]
     try:
-        names = IdentityPatterns(settings.names)
+        names = IdentityPatterns(settings.cert_name_patterns)
     except ValueError as error:
-        raise config.ConfigError(f"names: {error}") from None
-    folder = Path(settings.secure)
-    return NodeCertificates(folder, settings.name, hosts, _log.info, _log.warning, names)
+        raise config.ConfigError(f"cert_name_patterns: {error}") from None
+    directory = Path(settings.certs_dir)
+    return NodeCertificates(directory, settings.name, hosts, _log.info, _log.warning, names)
 
 
 _after_epoch_option = click.option(
@@ -149,8 +152,8 @@ _after_epoch_option = click.option(
     type=click.IntRange(0, _EPOCH_MAX),
     default=0,
     metavar="EPOCH",
-    help="The highest epoch of any earlier cluster with this data. Fencing tokens are above it, "
-    "whatever the clock says.",
+    help="Highest epoch of any earlier cluster with this data. New fencing tokens exceed it, even "
+    "if the clock is wrong.",
 )
 
 
@@ -160,30 +163,29 @@ _after_epoch_option = click.option(
     "source",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     required=True,
-    help="The data directory of a stopped member; it is only read.",
+    help="Data directory of a stopped member. It is not modified.",
 )
-@click.option("--new-cluster", is_flag=True, help="Make the new cluster in --data.")
+@click.option("--new-cluster", is_flag=True, help="Create the new cluster in --data.")
+@click.option("--allow-removed", is_flag=True, help="Allow recovery from a removed member.")
 @click.option(
-    "--although-removed", is_flag=True, help="Also from a node that is recorded as removed."
-)
-@click.option(
-    "--without-log", is_flag=True, help="Leave out a damaged log: what only it has is lost."
+    "--without-log", is_flag=True, help="Skip a corrupt Raft log. Commits only in the log are lost."
 )
 @_after_epoch_option
 @settings
 def recover(
     source: Path,
     new_cluster: bool,
-    although_removed: bool,
+    allow_removed: bool,
     without_log: bool,
     after_epoch: int,
     file: Path | None,
     **flags: object,
 ) -> None:
-    """Shows what a member of a lost cluster holds; --new-cluster makes a cluster of one from it.
+    """Recover from permanent quorum loss.
 
-    For a cluster that has lost a majority of its members for good. The settings are those of the
-    new node: --data is a new directory, and --peer-listen lets the new cluster grow.
+    Inspects the data directory of a surviving member. With --new-cluster, creates a single-node
+    cluster from it. The settings are those of the new node: --data must be a new directory, and
+    --peer-listen is required to add members later.
     """
     process.prepare()
     try:
@@ -193,50 +195,49 @@ def recover(
         settings = load(file, flags).config
         _check_lost(survivor, settings)
         if new_cluster:
-            _check_removed(survivor, although_removed)
+            _check_removed(survivor, allow_removed)
             _make_cluster(source, settings, without_log, after_epoch)
         else:
             click.echo(
-                "If most members still have their disks, start them: nothing is lost then. Else "
-                "look at every disk that is left, and recover from the log with the highest term, "
-                "of equal terms the highest entry: the same command with --new-cluster and --data "
-                "NEW."
+                "If a majority of members still have their disks, start them: no data is lost. "
+                "Otherwise inspect every surviving disk and pick the log with the highest term, "
+                "then the highest entry. Run this command on it with --new-cluster --data NEW."
             )
-    except _REFUSALS as error:
+    except _EXPECTED_ERRORS as error:
         raise click.ClickException(str(error)) from None
 
 
-def _examine(source: Path, without_log: bool) -> new_cluster.Survivor:
-    """Shows what a member's directory holds."""
-    survivor = new_cluster.examine(source, without_log=without_log)
+def _examine(source: Path, without_log: bool) -> force_new_cluster.Survivor:
+    """Print a summary of a member's data directory."""
+    survivor = force_new_cluster.examine(source, without_log=without_log)
     identity, names = survivor.identity, ", ".join(member.name for member in survivor.members)
     click.echo(f"{identity.name} of cluster {identity.cluster_id}, which had the members {names}")
-    click.echo(f"last commit:  {_shown(survivor.head)}")
+    click.echo(f"last commit:  {_format_head(survivor.head)}")
     click.echo(f"end of log:   entry {survivor.log_index} of term {survivor.log_term}")
     return survivor
 
 
-def _check_lost(survivor: new_cluster.Survivor, settings: config.NodeConfig) -> None:
-    """RecoveryRefused if the cluster is not lost."""
-    if remark := new_cluster.check_lost(survivor, certificates(settings)):
+def _check_lost(survivor: force_new_cluster.Survivor, settings: config.NodeConfig) -> None:
+    """Raise RecoveryError if the old cluster may still be running."""
+    if remark := force_new_cluster.check_lost(survivor, certificates(settings)):
         click.echo(remark)
     if len(survivor.members) > 1:
-        click.echo("Lost is what the others committed later; only their disks could tell how much.")
+        click.echo("Later commits by other members will be lost; only their disks show how many.")
 
 
-def _check_removed(survivor: new_cluster.Survivor, although_removed: bool) -> None:
+def _check_removed(survivor: force_new_cluster.Survivor, allow_removed: bool) -> None:
     name = survivor.identity.name
-    if survivor.identity.removed and not although_removed:
-        raise new_cluster.RecoveryRefused(
-            f"{name} is recorded as removed, so its cluster may have gone on without it: recover "
-            "from the disk of a member. If there is none, give --although-removed"
+    if survivor.identity.removed and not allow_removed:
+        raise force_new_cluster.RecoveryError(
+            f"{name} is recorded as removed, so its data may be out of date. Recover from a "
+            "current member's disk, or pass --allow-removed if there is none"
         )
 
 
 def _make_cluster(
     source: Path, settings: config.NodeConfig, without_log: bool, after_epoch: int
 ) -> None:
-    cluster = new_cluster.make_cluster(
+    cluster = force_new_cluster.make_cluster(
         source,
         settings.data_dir,
         without_log=without_log,
@@ -244,18 +245,18 @@ def _make_cluster(
         **_sole_member(settings),
     )
     click.echo(
-        f"{_described(settings, cluster)}\n{source} is as it was. Never start an old member again."
+        f"{_described(settings, cluster)}\n{source} is unchanged. Never start an old member again."
     )
 
 
 def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
-    """The only member of a new cluster; RecoveryRefused if clients would not find it."""
+    """Describe the new cluster's only member. Raises RecoveryError if clients cannot reach it."""
     client_address = settings.advertise or settings.listen
     address = addresses.parse(client_address, port_zero=True)
     if address.is_wildcard() or not address.port:
-        raise new_cluster.RecoveryRefused(
-            f"clients cannot be sent to {client_address}, and the new cluster remembers it: give "
-            "--listen or --advertise the address they will find this node at"
+        raise force_new_cluster.RecoveryError(
+            f"cannot advertise {client_address}, and the new cluster would store it; set "
+            "--listen or --advertise to an address that clients can reach"
         )
     return {
         "name": settings.name,
@@ -265,31 +266,31 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
     }
 
 
-def _described(settings: config.NodeConfig, cluster: new_cluster.NewCluster) -> str:
+def _described(settings: config.NodeConfig, cluster: force_new_cluster.NewCluster) -> str:
     then = (
         ", then add members with empty data directories."
         if settings.peer_address
-        else ". It takes no members, for it has no address for peers: to add some, make it again "
-        "with --peer-listen."
+        else ". It has no peer address, so members cannot be added; to allow that, create it "
+        "again with --peer-listen."
     )
     return (
         f"{settings.data_dir.absolute()} holds {settings.name}, the only member of the new cluster "
-        f"{cluster.cluster_id}, up to commit {_shown(cluster.head)}\n"
+        f"{cluster.cluster_id}, up to commit {_format_head(cluster.head)}\n"
         f"Its fencing tokens have epoch {cluster.epoch}: keep that for --after-epoch next time.\n"
         f"Start {settings.name} with these settings{then}"
     )
 
 
-def _point(text: str) -> int | datetime:
+def _parse_point(text: str) -> int | datetime:
     if text.isascii() and text.isdigit():
         return int(text)
     try:
-        moment = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError:
-        raise click.BadParameter(f"{text!r} is no commit_ts and no time") from None
-    if moment.tzinfo is None:
-        raise click.BadParameter(f"{text!r} has no time zone: end it with Z or one like +02:00")
-    return moment
+        raise click.BadParameter(f"{text!r} is not a valid commit_ts or timestamp") from None
+    if timestamp.tzinfo is None:
+        raise click.BadParameter(f"{text!r} has no time zone: append Z or an offset like +02:00")
+    return timestamp
 
 
 @click.command()
@@ -298,18 +299,21 @@ def _point(text: str) -> int | datetime:
 )
 @click.option(
     "--at",
-    type=_point,
+    type=_parse_point,
     metavar="POINT",
-    help="The last commit to restore, or a time in ISO 8601; default: all.",
+    help="Point-in-time recovery: the last commit_ts to restore, or an ISO 8601 timestamp. "
+    "Defaults to the whole backup.",
 )
 @click.option(
     "--erased",
     "erasures",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="LIST",
-    help="What `statehousectl -o json erase` wrote since the backup; it is erased again.",
+    help="Output of every `statehousectl -o json erase` since the backup, to be erased again.",
 )
-@click.option("--no-erasures", is_flag=True, help="Nothing was erased since the backup.")
+@click.option(
+    "--no-erasures", is_flag=True, help="Confirm that nothing was erased since the backup."
+)
 @_after_epoch_option
 @settings
 def restore(
@@ -321,21 +325,22 @@ def restore(
     file: Path | None,
     **flags: object,
 ) -> None:
-    """Makes a new cluster of one node from a backup FILE, with its whole history.
+    """Restore a backup FILE, with its history, into a new single-node cluster.
 
-    The settings are those of the node: --data is a new directory, and --peers or --peer-listen let
-    the cluster grow. The node and the cluster the backup is of never speak with each other.
+    The settings are those of the new node: --data must be a new directory, and --peers or
+    --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
+    never communicates with the original one.
     """
     if no_erasures == (erasures is not None):
         raise click.UsageError(
-            "what was erased since the backup would be back: give --erased with a list of it, or "
-            "--no-erasures if there is none"
+            "restoring would bring back data erased since the backup: pass --erased with the "
+            "list of erasures, or --no-erasures if there were none"
         )
     process.prepare()
     settings = load(file, flags).config
     try:
         missing = read_list(erasures) if erasures else []
-        cluster = restoring.restore(
+        cluster = restore_backup(
             backup,
             settings.data_dir,
             at=at,
@@ -344,7 +349,7 @@ def restore(
             warn=lambda line: click.echo(f"Warning: {line}", err=True),
             **_sole_member(settings),
         )
-    except _REFUSALS as error:
+    except _EXPECTED_ERRORS as error:
         raise click.ClickException(str(error)) from None
     click.echo(
         f"{_described(settings, cluster)}\n"
@@ -356,10 +361,10 @@ def _now_us() -> int:
     return time.time_ns() // 1000
 
 
-def _shown(head: Head) -> str:
+def _format_head(head: Head) -> str:
     if not head.commit_ts:
         return "none"
-    moment = datetime.fromtimestamp(head.committed_at_us / 1e6, UTC)
+    timestamp = datetime.fromtimestamp(head.committed_at_us / 1e6, UTC)
     age_s = max(0, _now_us() - head.committed_at_us) // 1_000_000
     hours, minutes = age_s // 3600, age_s % 3600 // 60
-    return f"{head.commit_ts} of {moment:%Y-%m-%d %H:%M:%SZ}, {hours} h {minutes} min ago"
+    return f"{head.commit_ts} of {timestamp:%Y-%m-%d %H:%M:%SZ}, {hours} h {minutes} min ago"

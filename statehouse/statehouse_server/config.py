@@ -1,7 +1,7 @@
-"""Reads a node's settings, once, at its start.
+"""Node configuration, loaded once at startup.
 
-A setting comes from its flag, else its environment variable, else the TOML file, else its default;
-an empty variable counts as not set. docs/configuration.md is generated from `NodeConfig`.
+Precedence: flag, environment variable, TOML file, default. An empty variable is treated as unset.
+A test keeps the table in docs/configuration.md equal to `NodeConfig`.
 """
 
 from __future__ import annotations
@@ -9,29 +9,85 @@ from __future__ import annotations
 import dataclasses
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+import click
+from click.types import convert_type
 
 from statehouse_server import addresses
 from statehouse_server.logs import FORMATS, LEVELS
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_OFF = frozenset({"0", "false", "no", "off"})
-_ON = frozenset({"1", "true", "yes", "on"})
 _SECONDS_MIN, _SECONDS_MAX = 0.1, 86_400.0
-
-
-class ConfigError(Exception):
-    """An invalid setting; the text names it, its source, and a remedy."""
-
-
 _DEFAULT_DATA_DIR = Path("data")
 
 
-def _setting(default: Any, flag: str, variable: str, text: str) -> Any:
-    metadata = {"flag": flag, "variable": variable, "text": text}
+class ConfigError(Exception):
+    """An invalid setting. The message names the setting, its source and a fix."""
+
+
+def _name(text: str) -> str:
+    if not _NAME.fullmatch(text):
+        raise ValueError(
+            f"{text!r} is not a node name; use up to 63 letters, digits, dots, dashes, underscores"
+        )
+    return text
+
+
+def _listen_address(text: str) -> str:
+    return str(addresses.parse(text, port_zero=True))
+
+
+def _optional_address(text: str) -> str:
+    return str(addresses.parse(text)) if text else ""
+
+
+def _peers(text: str) -> dict[str, str]:
+    return _peer_table([addresses.split_name(part) for part in text.split(",") if part.strip()])
+
+
+def _peer_table(pairs: Collection[tuple[str, object]]) -> dict[str, str]:
+    peers = {_name(name): str(addresses.parse(str(address).strip())) for name, address in pairs}
+    if len(peers) != len(pairs):
+        raise ValueError("duplicate node name")
+    if len(set(peers.values())) != len(peers):
+        raise ValueError("duplicate peer address")
+    return peers
+
+
+def _seconds(text: str) -> float:
+    seconds = float(text)
+    if not (seconds == 0 or _SECONDS_MIN <= seconds <= _SECONDS_MAX):
+        raise ValueError(
+            f"must be 0 or between {_SECONDS_MIN:g} and {_SECONDS_MAX:g} seconds, got {text}"
+        )
+    return seconds
+
+
+def _path(text: str) -> Path:
+    if not text or "\0" in text:
+        raise ValueError(f"{text!r} is not a valid path")
+    return Path(text)
+
+
+def _choice(*choices: str) -> click.Choice[str]:
+    return click.Choice(choices, case_sensitive=False)
+
+
+def _setting(
+    default: Any, flag: str, variable: str, parser: Any, metavar: str | None, text: str
+) -> Any:
+    """Declare a setting. `parser` is anything that click accepts as an option's type."""
+    metadata = {
+        "flag": flag,
+        "variable": variable,
+        "type": convert_type(parser),
+        "metavar": metavar,
+        "text": text,
+    }
     if isinstance(default, dict):
         return field(default_factory=dict, metadata=metadata)
     return field(default=default, metadata=metadata)
@@ -39,152 +95,190 @@ def _setting(default: Any, flag: str, variable: str, text: str) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """The settings of one node; addresses are host:port."""
+    """The settings of one node. Addresses are host:port."""
 
     name: str = _setting(
         "n1",
         "--name",
         "STATEHOUSE_NAME",
-        "The node's name in its cluster: letters, digits, dot, dash, underscore. One member "
-        "at a time has it.",
+        _name,
+        "NAME",
+        "Node name, unique within the cluster: letters, digits, dots, dashes and underscores.",
     )
     listen: str = _setting(
         "127.0.0.1:50051",
         "--listen",
         "STATEHOUSE_ADDR",
-        "The address clients connect to. Port 0 picks a free port.",
+        _listen_address,
+        "HOST:PORT",
+        "Address to listen on for clients. Port 0 picks a free port.",
     )
     advertise: str = _setting(
         "",
         "--advertise",
         "STATEHOUSE_ADVERTISE",
-        "The address clients are sent to, if it differs from the one this node listens on.",
+        _optional_address,
+        "HOST:PORT",
+        "Address to advertise to clients, if it differs from `listen`.",
     )
     peer_listen: str = _setting(
         "",
         "--peer-listen",
         "STATEHOUSE_PEER_LISTEN",
-        "The address other nodes connect to. Empty: this node's address in `peers`; a node that "
-        "stays alone needs none.",
+        _optional_address,
+        "HOST:PORT",
+        "Address to listen on for peers. Defaults to this node's address in `peers`. A "
+        "single-node cluster that will never grow needs none.",
     )
     peers: Mapping[str, str] = _setting(
         {},
         "--peers",
         "STATEHOUSE_PEERS",
-        "Every founding member and its peer address, this node included: "
-        "n1=host:port,n2=host:port,... (in the file: a table). Empty: a cluster of one.",
+        _peers,
+        "NAME=HOST:PORT,...",
+        "Initial members and their peer addresses, including this node: "
+        "n1=host:port,n2=host:port,... (a table in the file). Leave empty for a single node.",
     )
     join: bool = _setting(
         False,
         "--join",
         "STATEHOUSE_JOIN",
+        bool,
+        None,
         "Wait to be added to a running cluster by `statehousectl cluster add`.",
     )
-    data_dir: Path = _setting(  # noqa: RUF009  # it makes a field, not a value
+    data_dir: Path = _setting(  # noqa: RUF009  # returns a dataclass field
         _DEFAULT_DATA_DIR,
         "--data",
         "STATEHOUSE_DATA_DIR",
-        "The data directory, created if missing. Each node needs its own.",
+        _path,
+        "DIR",
+        "Data directory, created if missing. Each node needs its own.",
     )
     use_memory: bool = _setting(
         False,
         "--use-memory",
         "STATEHOUSE_USE_MEMORY",
-        "Keep no data after the process ends: a cluster of one, for tests.",
+        bool,
+        None,
+        "Run a single node whose data is discarded on exit. For tests.",
     )
-    secure: str = _setting(
+    certs_dir: str = _setting(
         "",
-        "--secure",
-        "STATEHOUSE_SECURE",
-        "The folder that `statehousectl cert` made for this node: only known nodes and users "
-        "may connect, by TLS 1.3. Empty: a node alone that other machines can reach makes one.",
+        "--certs-dir",
+        "STATEHOUSE_CERTS_DIR",
+        str,
+        "DIR",
+        "This node's certificate directory, created by `statehousectl cert`. Enables TLS 1.3 and "
+        "authentication of peers and clients. If unset, a single node that listens on a "
+        "non-loopback address generates its own certificates.",
     )
-    clients: str = _setting(
+    client_auth: str = _setting(
         "certificates",
-        "--clients",
-        "STATEHOUSE_CLIENTS",
-        "How clients of a node with `secure` prove who they are: by certificates or by tokens.",
+        "--client-auth",
+        "STATEHOUSE_CLIENT_AUTH",
+        _choice("certificates", "tokens"),
+        "METHOD",
+        "How clients authenticate when TLS is enabled: `certificates` (mutual TLS) or `tokens`.",
     )
-    names: str = _setting(
+    cert_name_patterns: str = _setting(
         "",
-        "--names",
-        "STATEHOUSE_NAMES",
-        "How certificates of a company's own authority name nodes and users, such as "
-        "`dns:{node}.db.corp,spiffe://corp/people/{user}`. Empty: as `statehousectl cert` does.",
+        "--cert-name-patterns",
+        "STATEHOUSE_CERT_NAME_PATTERNS",
+        str,
+        "PATTERNS",
+        "How certificates from your own CA identify nodes and users, for example "
+        "`dns:{node}.db.corp,spiffe://corp/people/{user}`. Defaults to the names that "
+        "`statehousectl cert` issues.",
     )
-    stale_without_leader_s: float = _setting(
+    max_stale_read_time_s: float = _setting(
         300.0,
-        "--stale-without-leader",
-        "STATEHOUSE_STALE_WITHOUT_LEADER",
-        "Seconds for which a node that hears no leader answers stale reads, if there are users: a "
-        "right that was revoked meanwhile still counts there. 0: for ever.",
+        "--max-stale-read-time",
+        "STATEHOUSE_MAX_STALE_READ_TIME",
+        _seconds,
+        "SECONDS",
+        "How long a node without a leader keeps serving stale reads once users are defined. It "
+        "does not see permissions revoked in that time. 0 means no limit.",
     )
     insecure: bool = _setting(
         False,
         "--insecure",
         "STATEHOUSE_INSECURE",
-        "Allow connections from other machines, unencrypted and without authentication: only for "
-        "a network on which everybody may read and write everything.",
+        bool,
+        None,
+        "Accept remote connections without TLS or authentication. Anyone who can reach the node "
+        "can read and write all data.",
     )
-    compare_interval_s: float = _setting(
+    consistency_check_interval_s: float = _setting(
         10.0,
-        "--compare-interval",
-        "STATEHOUSE_COMPARE_INTERVAL",
-        "Seconds between checks that this node's history equals the other members'. A node that "
-        "no majority confirms stops. 0: never check.",
+        "--consistency-check-interval",
+        "STATEHOUSE_CONSISTENCY_CHECK_INTERVAL",
+        _seconds,
+        "SECONDS",
+        "Seconds between comparisons of this node's history hash with the other members'. A node "
+        "that has diverged from the quorum stops. 0 disables the check.",
     )
     disk_reserve_mib: int = _setting(
         0,
         "--disk-reserve-mib",
         "STATEHOUSE_DISK_RESERVE_MIB",
-        "MiB to keep free on the disk: with less, writes are refused and reads go on. 0: 2 % of "
-        "the disk, at least 512 and at most 4096.",
+        click.IntRange(0, 999_999_999),
+        "MIB",
+        "Disk space to keep free, in MiB. Below it, writes are rejected and reads continue. 0 "
+        "means 2% of the disk, at least 512 and at most 4096.",
     )
     http_listen: str = _setting(
         "",
         "--http-listen",
         "STATEHOUSE_HTTP_LISTEN",
-        "The address at which probes and Prometheus find `/livez`, `/readyz` and `/metrics`, such "
-        "as 127.0.0.1:9464. From other machines it takes https, and for metrics a token or a "
-        "certificate, unless `insecure` is set. Empty: none.",
+        lambda text: text and _listen_address(text),
+        "HOST:PORT",
+        "Address to serve `/livez`, `/readyz` and `/metrics` on, for example 127.0.0.1:9464. "
+        "Unless `insecure` is set, a non-loopback address uses HTTPS, and `/metrics` requires a "
+        "token or client certificate. Disabled by default.",
     )
     log_level: str = _setting(
         "info",
         "--log-level",
         "STATEHOUSE_LOG_LEVEL",
-        "The lowest level that is logged: debug, info, warning or error.",
+        _choice(*LEVELS),
+        "LEVEL",
+        "Minimum log level: debug, info, warning or error. `debug` logs every call.",
     )
     log_format: str = _setting(
         "text",
         "--log-format",
         "STATEHOUSE_LOG_FORMAT",
-        "One line per event, for people (text) or for machines (json).",
+        _choice(*FORMATS),
+        "FORMAT",
+        "Log format: text or json.",
     )
 
     @property
     def alone(self) -> bool:
-        """Whether this node founds a cluster of one."""
+        """Whether this node bootstraps a single-node cluster."""
         return not self.peers and not self.join
 
     @property
     def secures_itself(self) -> bool:
-        """Whether this node makes its own certificates: it is alone, and others can reach it."""
-        others = self.join or len(self.peers) > 1
-        given = self.secure or self.insecure or self.use_memory
-        return not others and not given and not all(map(addresses.is_local, self._listening()))
+        """Whether this node generates its own certificates: it has no peers, and is not local."""
+        has_peers = self.join or len(self.peers) > 1
+        if has_peers or self.certs_dir or self.insecure or self.use_memory:
+            return False
+        return not all(map(addresses.is_local, self._listening()))
 
     def _listening(self) -> list[str]:
         return [address for address in (self.listen, self.peer_address) if address]
 
     @property
     def peer_address(self) -> str:
-        """The address this node listens on for its peers; empty: none."""
+        """The address this node listens on for peers, or an empty string."""
         return self.peer_listen or self.peers.get(self.name, "")
 
 
 @dataclass(frozen=True, slots=True)
 class Effective:
-    """A checked configuration, and the source of each field's value."""
+    """A validated configuration, and the source of each value."""
 
     config: NodeConfig
     sources: Mapping[str, str]
@@ -193,11 +287,15 @@ class Effective:
 def load(
     flags: Mapping[str, object], environment: Mapping[str, str], file: Path | None
 ) -> Effective:
-    """Merges all sources; `flags` holds only the flags given.
+    """Merge and validate all sources. `flags` holds only the flags that were passed.
 
-    Raises ConfigError for the first invalid setting.
+    Raises:
+        ConfigError: A setting is invalid.
     """
-    written = {} if file is None else _read(file)
+    if environment.get("STATEHOUSE_SECURE"):
+        # Ignoring the former name could start the node without TLS.
+        raise ConfigError("STATEHOUSE_SECURE was renamed to STATEHOUSE_CERTS_DIR")
+    from_file = {} if file is None else _read(file)
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for setting in dataclasses.fields(NodeConfig):
@@ -206,159 +304,60 @@ def load(
             raw, source = flags[setting.name], f"flag {setting.metadata['flag']}"
         elif environment.get(variable, "") != "":
             raw, source = environment[variable], f"environment variable {variable}"
-        elif setting.name in written:
-            raw, source = written[setting.name], f"file {file}"
+        elif setting.name in from_file:
+            raw, source = from_file[setting.name], f"file {file}"
         else:
             sources[setting.name] = "default"
             continue
-        values[setting.name] = _parsed(setting.name, raw, source)
+        try:
+            values[setting.name] = _convert(setting, raw)
+        except (click.BadParameter, ValueError) as error:
+            raise ConfigError(f"{setting.name} ({source}): {error}") from None
         sources[setting.name] = source
     effective = Effective(NodeConfig(**values), sources)
-    _check_together(effective)
+    _validate(effective)
     return effective
 
 
 def _read(file: Path) -> dict[str, Any]:
     try:
-        written = tomllib.loads(file.read_text("utf-8"))
+        from_file = tomllib.loads(file.read_text("utf-8"))
     except OSError as error:
         raise ConfigError(f"file {file} cannot be read: {error.strerror}") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"file {file} is not valid TOML: {error}") from None
     names = {setting.name for setting in dataclasses.fields(NodeConfig)}
-    for unknown in sorted(written.keys() - names):
-        raise ConfigError(f"file {file} sets {unknown}, which is not a setting; remove it")
-    peers = written.get("peers")
+    for unknown in sorted(from_file.keys() - names):
+        raise ConfigError(f"file {file} has the unknown setting {unknown}; remove it")
+    peers = from_file.get("peers")
     for misplaced in sorted(names.intersection(peers if isinstance(peers, dict) else ())):
         raise ConfigError(
-            f"file {file} sets {misplaced} below [peers], where it names a node: move it above"
+            f"file {file} sets {misplaced} below [peers], where it is read as a node name; "
+            "move it above"
         )
-    return written
+    return from_file
 
 
-def _parsed(name: str, raw: object, source: str) -> object:
-    try:
-        return _PARSERS[name](raw)
-    except ValueError as error:
-        raise ConfigError(f"{name} ({source}): {error}") from None
-
-
-def _text(raw: object) -> str:
-    if not isinstance(raw, str):
+def _convert(setting: dataclasses.Field[Any], raw: object) -> object:
+    if setting.name == "peers" and isinstance(raw, Mapping):
+        return _peer_table(raw.items())
+    is_scalar = isinstance(setting.default, int | float)
+    if not is_scalar and not isinstance(raw, str | Path):
         raise ValueError(f"{raw!r} is not a string")
-    return raw.strip()
+    # As text, so that `true` is not accepted as a number, nor 0.5 as an integer.
+    return setting.metadata["type"](str(raw).strip())
 
 
-def _name(raw: object) -> str:
-    text = _text(raw)
-    if not _NAME.fullmatch(text):
-        raise ValueError(
-            f"{text!r} is not a node name; use up to 63 letters, digits, dots, dashes, underscores"
-        )
-    return text
-
-
-def _address(raw: object) -> str:
-    return str(addresses.parse(_text(raw), port_zero=True))
-
-
-def _optional_address(raw: object) -> str:
-    text = _text(raw)
-    return str(addresses.parse(text)) if text else ""
-
-
-def _peers(raw: object) -> dict[str, str]:
-    if isinstance(raw, Mapping):
-        pairs = [(name, address) for name, address in raw.items()]
-    else:
-        parts = [part for part in _text(raw).split(",") if part.strip()]
-        pairs = [addresses.named(part) for part in parts]
-    peers = {_name(name): str(addresses.parse(_text(address))) for name, address in pairs}
-    if len(peers) != len(pairs):
-        raise ValueError("a name is listed twice")
-    if len(set(peers.values())) != len(peers):
-        raise ValueError("two names have one address")
-    return peers
-
-
-def _flag(raw: object) -> bool:
-    if isinstance(raw, bool):
-        return raw
-    text = _text(raw).lower()
-    if text in _ON or text in _OFF:
-        return text in _ON
-    raise ValueError(f"{text!r} is neither on nor off; use 1 or 0")
-
-
-def _mib(raw: object) -> int:
-    text = str(raw) if isinstance(raw, int) and not isinstance(raw, bool) else _text(raw)
-    if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise ValueError(f"{text!r} is not a number of MiB; use a whole number, or 0")
-    return int(text)
-
-
-def _seconds(raw: object) -> float:
-    text = str(raw) if isinstance(raw, int | float) and not isinstance(raw, bool) else _text(raw)
-    try:
-        seconds = float(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a number of seconds") from None
-    if not (seconds == 0 or _SECONDS_MIN <= seconds <= _SECONDS_MAX):
-        raise ValueError(
-            f"{text} must be 0 or lie between {_SECONDS_MIN:g} and {_SECONDS_MAX:g} seconds"
-        )
-    return seconds
-
-
-def _path(raw: object) -> Path:
-    text = str(raw) if isinstance(raw, Path) else _text(raw)
-    if not text or "\0" in text:
-        raise ValueError("is not a path")
-    return Path(text)
-
-
-def _one_of(choices: tuple[str, ...]) -> Callable[[object], str]:
-    def parse(raw: object) -> str:
-        text = _text(raw).lower()
-        if text not in choices:
-            raise ValueError(f"{text!r} is not one of {', '.join(choices)}")
-        return text
-
-    return parse
-
-
-_PARSERS: Mapping[str, Callable[[object], object]] = {
-    "name": _name,
-    "listen": _address,
-    "advertise": _optional_address,
-    "peer_listen": _optional_address,
-    "peers": _peers,
-    "join": _flag,
-    "data_dir": _path,
-    "use_memory": _flag,
-    "secure": _text,
-    "names": _text,
-    "clients": _one_of(("certificates", "tokens")),
-    "stale_without_leader_s": _seconds,
-    "insecure": _flag,
-    "compare_interval_s": _seconds,
-    "disk_reserve_mib": _mib,
-    "http_listen": lambda raw: _address(raw) if _text(raw) else "",
-    "log_level": _one_of(LEVELS),
-    "log_format": _one_of(FORMATS),
-}
-
-
-def _check_together(effective: Effective) -> None:
+def _validate(effective: Effective) -> None:
     config, sources = effective.config, effective.sources
     if config.use_memory and not config.alone:
         raise ConfigError(
-            f"use_memory ({sources['use_memory']}) is for a cluster of one; "
-            "leave out peers and join, or give the node a data directory"
+            f"use_memory ({sources['use_memory']}) requires a single-node cluster; "
+            "omit peers and join, or use a data directory"
         )
     if config.join and config.peers:
         raise ConfigError(
-            f"join ({sources['join']}) and peers ({sources['peers']}) exclude each other: "
+            f"join ({sources['join']}) and peers ({sources['peers']}) are mutually exclusive: "
             "a joining node learns its peers from the cluster"
         )
     if config.join and not config.peer_listen:
@@ -366,28 +365,30 @@ def _check_together(effective: Effective) -> None:
     if config.peers and config.name not in config.peers:
         raise ConfigError(
             f"peers ({sources['peers']}) does not list this node, {config.name} "
-            f"({sources['name']}); list every founding member"
+            f"({sources['name']}); list every initial member"
         )
-    _check_reach(effective)
+    _check_exposure(effective)
 
 
-def _check_reach(effective: Effective) -> None:
-    """Refuses addresses other machines can reach, unless `secure` or `insecure` is set."""
+def _check_exposure(effective: Effective) -> None:
+    """Reject non-loopback addresses unless TLS is enabled or `insecure` is set."""
     config = effective.config
-    if config.secure and config.insecure:
-        raise ConfigError(f"insecure ({effective.sources['insecure']}) excludes secure")
-    is_safe = config.secure or config.insecure or config.secures_itself
+    if config.certs_dir and config.insecure:
+        raise ConfigError(
+            f"insecure ({effective.sources['insecure']}) and certs_dir are mutually exclusive"
+        )
+    is_safe = config.certs_dir or config.insecure or config.secures_itself
     listening = {"listen": config.listen, "peer_listen": config.peer_address}
     for name, address in {**listening, "http_listen": config.http_listen}.items():
         if address and not is_safe and not addresses.is_local(address):
             source = effective.sources[name if getattr(config, name) else "peers"]
             raise ConfigError(
-                f"{name} ({source}): {address} reaches beyond this machine, where everybody could "
-                "connect; give --secure what `statehousectl cert` makes, or use 127.0.0.1"
+                f"{name} ({source}): {address} is not a loopback address and TLS is not enabled; "
+                "set --certs-dir (see `statehousectl cert`), or use 127.0.0.1"
             )
     listens = addresses.parse(config.listen, port_zero=True)
     if listens.is_wildcard() and not config.advertise and not config.alone:
         raise ConfigError(
-            f"listen ({effective.sources['listen']}): clients cannot be sent to "
-            f"{config.listen}; set advertise to the address they find this node at"
+            f"listen ({effective.sources['listen']}): cannot advertise the wildcard address "
+            f"{config.listen}; set advertise to an address that clients can reach"
         )

@@ -1,9 +1,14 @@
-"""Runs the process `statehoused`: settings, node, server, signals, exit codes.
+"""The `statehoused` process: startup, signal handling, shutdown and exit codes.
 
-Exit codes: 0 stopped on request; 1 cannot start; 2 wrong usage; 70 stopped after a fault, because
-its data is no longer certain; 75 cannot start now, but a later try may succeed: the port, the data
-directory or the disk's last bytes are taken, the machine does not have the address yet, or its
-certificate does not count now. For 1 and 75 standard error says why in one sentence.
+Exit codes:
+    0: Stopped on request.
+    1: Startup failed.
+    2: Usage error.
+    70: Stopped after a fatal error, because its data can no longer be trusted.
+    75: Startup failed, but a retry may succeed: the port or data directory is in use, the disk is
+        full, the host does not have the address yet, or the certificate is expired or not yet valid.
+
+For 1 and 75, the reason is printed to stderr on one line.
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ def version() -> str:
 
 @cache
 def git_sha() -> str:
-    """The commit of this build: GIT_SHA as set by the build, else "unknown"."""
+    """The Git commit of this build, from GIT_SHA, or "unknown"."""
     return os.environ.get("GIT_SHA", "").strip() or "unknown"
 
 
@@ -73,19 +78,19 @@ EXIT_REFUSED = 1
 EXIT_FAULT = 70
 EXIT_TRY_LATER = 75
 
-_HAND_OVER_S = 5.0
+_LEADER_TRANSFER_S = 5.0
 _CALLS_GRACE_S = 2.0
 _BIND_S = 30.0
-"""How long to wait for a port: an outgoing connection of another program may hold it."""
+"""How long to wait for a port, which another process's outgoing connection may hold."""
 _BIND_PAUSE_S = 0.5
 _PARENT_CHECK_S = 0.5
 _BANNER_WIDTH = 62
 
-_TYPED = click.core.ParameterSource.COMMANDLINE
+_COMMAND_LINE = click.core.ParameterSource.COMMANDLINE
 
 _log = logs.Log("daemon")
 
-_REFUSALS = (
+_STARTUP_ERRORS = (
     BindError,
     CertificateError,
     DivergedError,
@@ -95,7 +100,7 @@ _REFUSALS = (
     StartupError,
     StoreOpenError,
 )
-"""Reasons why a node cannot start that are not bugs; each text explains itself."""
+"""Startup errors that are not bugs. They are printed without a traceback."""
 
 _TEMPORARY = frozenset(
     {
@@ -115,54 +120,54 @@ _NO_SPACE = os.strerror(errno.ENOSPC)
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @cli.settings
-@click.option("--print-config", is_flag=True, help="Print the effective settings and stop.")
-@click.option("--end-with", type=int, help="Stop when the parent process, of this id, ends.")
+@click.option("--print-config", is_flag=True, help="Print the effective settings and exit.")
+@click.option("--parent-pid", type=int, metavar="PID", help="Stop when this parent process exits.")
 @click.version_option(version(), prog_name="statehoused", message="%(prog)s %(version)s")
-def main(file: Path | None, print_config: bool, end_with: int | None, **flags: object) -> None:
-    """Runs one node of Statehouse until Ctrl-C or SIGTERM.
+def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags: object) -> None:
+    """Run a Statehouse node until Ctrl-C or SIGTERM.
 
-    A setting comes from its flag, else its environment variable, else the file, else its default.
+    Precedence of settings: flag, environment variable, configuration file, default.
     """
     given = {name: value for name, value in flags.items() if value is not None}
     context = click.get_current_context()
     command = context.invoked_subcommand
     if command is not None:
-        if any(context.get_parameter_source(name) is _TYPED for name in context.params):
-            raise click.UsageError(f"the options of {command} stand after it")
+        if any(context.get_parameter_source(name) is _COMMAND_LINE for name in context.params):
+            raise click.UsageError(f"options must come after the command {command}")
         return
     try:
         effective = config.load(given, os.environ, file)
     except config.ConfigError as error:
-        _refuse(str(error))
+        _fail(str(error))
     if print_config:
-        click.echo(cli.shown(effective))
+        click.echo(cli.format_config(effective))
         return
     logs.configure(effective.config.log_level, effective.config.log_format)
     process.prepare()
     try:
-        asyncio.run(_serve(effective.config, end_with))
-    except (*_REFUSALS, StoreFailedError, OSError) as error:
-        _refuse(_explained(error, effective.config), exit_code_of(error))
+        asyncio.run(_serve(effective.config, parent_pid))
+    except (*_STARTUP_ERRORS, StoreFailedError, OSError) as error:
+        _fail(_describe_error(error, effective.config), exit_code_of(error))
 
 
 async def _serve(settings: NodeConfig, parent: int | None) -> None:
-    """Runs one node; returns when it has stopped on request, or after its parent ended."""
+    """Run one node until it is signalled or its parent process exits."""
     stop = _stop_signal(parent)
     settings = cli.secured(settings)
     certificates = cli.certificates(settings)
     server = RpcServer(
         None if certificates is None else certificates.pem,
-        clients=settings.clients,
-        owner_of=certificates.owner_of if certificates is not None and settings.names else None,
+        clients=settings.client_auth,
+        owner_of=certificates.owner_of if certificates and settings.cert_name_patterns else None,
     )
     address = addresses.parse(settings.listen, port_zero=True)
     port = await _bind(server, address, stop)
     if port is None:
         return
-    listens = addresses.Address(address.host, port)
+    bound_address = addresses.Address(address.host, port)
     http = await _bind_http(settings.http_listen, certificates, server.knows)
     if settings.log_format == "text":
-        click.echo(banner(settings, str(listens), version(), git_sha()), nl=False)
+        click.echo(banner(settings, str(bound_address), version(), git_sha()), nl=False)
     clock = process.Clock()
     files = NodeFiles(
         None if settings.use_memory else settings.data_dir,
@@ -170,7 +175,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         now_us=clock,
         reserve_bytes=settings.disk_reserve_mib * 1024 * 1024,
     )
-    cluster = _cluster_settings(settings, files, str(listens), certificates)
+    cluster = _cluster_settings(settings, files, str(bound_address), certificates)
     node = Node(
         cluster,
         files.store,
@@ -182,9 +187,9 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         version(),
         git_sha(),
         now_us=clock,
-        compare_interval_s=settings.compare_interval_s,
-        secure=Path(settings.secure) if settings.secure else None,
-        stale_without_leader_s=settings.stale_without_leader_s,
+        consistency_check_interval_s=settings.consistency_check_interval_s,
+        secure=Path(settings.certs_dir) if settings.certs_dir else None,
+        max_stale_read_time_s=settings.max_stale_read_time_s,
         **({} if certificates is None else {"ban": certificates.set_revocations}),
     )
     node.start()
@@ -196,7 +201,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
             http, node, files, disk_reserve_bytes=reserve_bytes, build=build, now_us=clock
         )
         await monitor.start()
-    _log.info("Node started", node=settings.name, listen=str(listens), version=version())
+    _log.info("Node started", node=settings.name, listen=str(bound_address), version=version())
     reason = await stop
     _log.info("Stopping", signal=reason)
     await _stop(node, server)
@@ -205,51 +210,51 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
     try:
         files.close()
     except StoreFailedError as error:
-        # Nothing acknowledged is lost, as the journal has it; but this is not a clean stop.
+        # The journal has every acknowledged commit, but this is not a clean shutdown.
         _fault(error)
     _log.info("Stopped")
 
 
-def banner(config: NodeConfig, listens: str, version: str, git_sha: str) -> str:
-    """A box with the node's name and addresses; ends with a newline."""
-    kept = "in memory, until the process ends" if config.use_memory else str(config.data_dir)
+def banner(config: NodeConfig, bound_address: str, version: str, git_sha: str) -> str:
+    """Format the startup banner, including a trailing newline."""
+    storage = "in memory, discarded on exit" if config.use_memory else str(config.data_dir)
     lines = [
         f"Statehouse {version} ({git_sha[:12]})",
         "What your agents knew, when they knew it, and why.",
         "",
-        f"node     {config.name}, {_place(config)}",
-        f"clients  {listens}{_reach(config)}",
+        f"node     {config.name}, {_membership(config)}",
+        f"clients  {bound_address}{_security(config)}",
         f"peers    {config.peer_address or 'none'}",
-        f"data     {kept}",
+        f"data     {storage}",
     ]
     rule = "+" + "-" * _BANNER_WIDTH + "+"
     return "\n".join([rule, *(_boxed(line) for line in lines), rule]) + "\n"
 
 
-def _place(config: NodeConfig) -> str:
+def _membership(config: NodeConfig) -> str:
     if config.join:
-        return "waits to be added to a cluster"
+        return "waiting to be added to a cluster"
     if len(config.peers) > 1:
-        return f"one of {len(config.peers)} founding members"
-    return "a cluster of one"
+        return f"one of {len(config.peers)} initial members"
+    return "single-node cluster"
 
 
-def _reach(config: NodeConfig) -> str:
-    if config.secure:
-        return ", who prove who they are"
-    return ", anybody" if config.insecure else ", every user of this machine"
+def _security(config: NodeConfig) -> str:
+    if config.certs_dir:
+        return ", TLS, authenticated"
+    return ", no authentication" if config.insecure else ", local, no authentication"
 
 
 def _boxed(line: str) -> str:
-    room = _BANNER_WIDTH - 2
-    shown = line if len(line) <= room else line[: room - 3] + "..."
-    return f"| {shown:<{room}} |"
+    width = _BANNER_WIDTH - 2
+    text = line if len(line) <= width else line[: width - 3] + "..."
+    return f"| {text:<{width}} |"
 
 
 async def _bind(
     server: RpcServer, address: addresses.Address, stop: asyncio.Future[str]
 ) -> int | None:
-    """Binds the client port and returns it; waits up to 30 s while it is in use. None: stopped."""
+    """Bind the client port, waiting up to 30 s while it is in use. Returns None if stopped."""
     deadline = time.monotonic() + _BIND_S
     is_logged = False
     while True:
@@ -269,9 +274,9 @@ async def _bind(
 async def _bind_http(
     listen: str, certificates: NodeCertificates | None = None, admits: Admits | None = None
 ) -> HttpServer | None:
-    """Binds the port of probes and metrics; None if the settings name none.
+    """Bind the port for probes and metrics, if one is configured.
 
-    What other machines reach is encrypted, and shows metrics to known clients only.
+    With certificates, a non-loopback address uses TLS and requires authentication for metrics.
     """
     if not listen:
         return None
@@ -284,21 +289,19 @@ async def _bind_http(
         port = await http.bind(address.host, address.port)
     except OSError as error:
         raise BindError(f"http_listen: {error.strerror or error}", error) from error
-    _log.info(
-        "Bound the port of probes and metrics", http=str(addresses.Address(address.host, port))
-    )
+    _log.info("Serving probes and metrics", http=str(addresses.Address(address.host, port)))
     return http
 
 
 async def _stop(node: Node, server: RpcServer) -> None:
     await node.drain()
     await server.refresh_health()
-    await node.hand_over(_HAND_OVER_S)
+    await node.hand_over(_LEADER_TRANSFER_S)
     await server.stop(_CALLS_GRACE_S)
 
 
 def _stop_signal(parent: int | None) -> asyncio.Future[str]:
-    """Completes with the name of the first SIGTERM or SIGINT, or when `parent` has ended."""
+    """Return a future that resolves on the first SIGTERM or SIGINT, or when `parent` exits."""
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[str] = loop.create_future()
 
@@ -309,29 +312,29 @@ def _stop_signal(parent: int | None) -> asyncio.Future[str]:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, handle, number.name)
 
-    def look() -> None:
-        # The system's own signal for this comes when the thread that started the node ends.
+    def check_parent() -> None:
+        # PR_SET_PDEATHSIG would fire when the thread that started the node exits, so poll.
         if os.getppid() == parent:
-            loop.call_later(_PARENT_CHECK_S, look)
+            loop.call_later(_PARENT_CHECK_S, check_parent)
         else:
-            handle("none, the parent process ended")
+            handle("none, the parent process exited")
 
     if parent is not None:
-        look()
+        check_parent()
     return stop
 
 
 def _cluster_settings(
     settings: NodeConfig,
     files: NodeFiles,
-    listens: str,
+    bound_address: str,
     certificates: Certificates | None,
 ) -> ClusterSettings:
     return ClusterSettings(
         name=settings.name,
         directory=files.directory,
         peer_listen=settings.peer_address,
-        client_address=settings.advertise or listens,
+        client_address=settings.advertise or bound_address,
         peers=settings.peers,
         join=settings.join,
         level=FEATURE_LEVEL,
@@ -347,35 +350,40 @@ def _cluster_settings(
 
 
 def _fault(error: BaseException) -> NoReturn:
-    """Ends the process at once: it must not answer from data that is not certain."""
-    if isinstance(error, _REFUSALS):
-        _say(str(error))
+    """Exit immediately, so that data that cannot be trusted is never served."""
+    if isinstance(error, _STARTUP_ERRORS):
+        _print_error(str(error))
         os._exit(exit_code_of(error))
-    _log.error("Fault: this node stops now", cause=error, fault=type(error).__name__)
+    _log.error("Fatal error; the node is stopping", cause=error, fault=type(error).__name__)
     sys.stderr.flush()
     os._exit(EXIT_FAULT)
 
 
 def exit_code_of(error: BaseException) -> int:
-    """The exit code for a node that cannot start: whether it is worth trying again."""
+    """Choose the exit code for a startup error, by whether a retry may succeed."""
     cause: BaseException | None = error
     while cause is not None:
-        taken = isinstance(cause, OSError) and cause.errno in _TEMPORARY
-        # After a power cut the name server may start later.
-        taken = taken or isinstance(cause, socket.gaierror)
-        # The clock may be set after the start, and new certificates may come.
-        early = (
+        unavailable = isinstance(cause, OSError) and cause.errno in _TEMPORARY
+        # After a power failure, DNS may come up later than the node.
+        unavailable = unavailable or isinstance(cause, socket.gaierror)
+        # The clock may not be set yet, or the certificate may be renewed.
+        not_valid_now = (
             isinstance(cause, SSLCertVerificationError)
             and cause.verify_code in VALIDITY_ERROR_CODES
         )
-        # RocksDB reports errors of the system as text.
-        if taken or early or isinstance(cause, DirectoryInUseError) or _NO_SPACE in str(cause):
+        # RocksDB reports OS errors only as text.
+        if (
+            unavailable
+            or not_valid_now
+            or isinstance(cause, DirectoryInUseError)
+            or _NO_SPACE in str(cause)
+        ):
             return EXIT_TRY_LATER
         cause = cause.__cause__
     return EXIT_REFUSED
 
 
-def _explained(error: Exception, settings: NodeConfig) -> str:
+def _describe_error(error: Exception, settings: NodeConfig) -> str:
     text = str(error)
     if isinstance(error, OSError) and error.filename:
         text = f"{error.filename}: {error.strerror}"
@@ -383,13 +391,13 @@ def _explained(error: Exception, settings: NodeConfig) -> str:
     return f"{text}; free space on the disk of {settings.data_dir}" if full else text
 
 
-def _refuse(sentence: str, code: int = EXIT_REFUSED) -> NoReturn:
-    _say(sentence)
+def _fail(message: str, code: int = EXIT_REFUSED) -> NoReturn:
+    _print_error(message)
     sys.exit(code)
 
 
-def _say(sentence: str) -> None:
-    print(f"statehoused: {logs.printable(sentence)}", file=sys.stderr, flush=True)
+def _print_error(message: str) -> None:
+    print(f"statehoused: {logs.printable(message)}", file=sys.stderr, flush=True)
 
 
 main.add_command(cli.recover)

@@ -1,7 +1,7 @@
-"""Writes the node's log: one line per event, facts as fields, never values or keys.
+"""Structured logging: one line per event. Stored keys and values are never logged.
 
-`text` is for people (time level message key=value ...), `json` for machines. Names and errors come
-from strangers, so every character that could end a line or steer a terminal is escaped.
+The formats are `text` (time level message key=value ...) and `json`. Names and error messages are
+untrusted input, so line breaks and terminal control characters are escaped.
 """
 
 from __future__ import annotations
@@ -19,33 +19,38 @@ ROOT = "statehouse"
 
 
 class Log:
-    """A named logger that takes a sentence and facts: ``log.info("Bound", address=a)``."""
+    """A named logger that takes a message and fields: ``log.info("Bound", address=a)``."""
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(f"{ROOT}.{name}")
 
-    def debug(self, message: str, **facts: object) -> None:
-        self._write(logging.DEBUG, message, facts, None)
+    @property
+    def is_debug_enabled(self) -> bool:
+        """Lets hot paths skip building the fields of a debug line."""
+        return self._logger.isEnabledFor(logging.DEBUG)
 
-    def info(self, message: str, **facts: object) -> None:
-        self._write(logging.INFO, message, facts, None)
+    def debug(self, message: str, **fields: object) -> None:
+        self._write(logging.DEBUG, message, fields, None)
 
-    def warning(self, message: str, **facts: object) -> None:
-        self._write(logging.WARNING, message, facts, None)
+    def info(self, message: str, **fields: object) -> None:
+        self._write(logging.INFO, message, fields, None)
 
-    def error(self, message: str, *, cause: BaseException | None = None, **facts: object) -> None:
-        """`cause` adds its traceback; pass it for bugs."""
-        self._write(logging.ERROR, message, facts, cause)
+    def warning(self, message: str, **fields: object) -> None:
+        self._write(logging.WARNING, message, fields, None)
+
+    def error(self, message: str, *, cause: BaseException | None = None, **fields: object) -> None:
+        """Log an error. Pass `cause` for bugs, to include its traceback."""
+        self._write(logging.ERROR, message, fields, cause)
 
     def _write(
-        self, level: int, message: str, facts: dict[str, object], cause: BaseException | None
+        self, level: int, message: str, fields: dict[str, object], cause: BaseException | None
     ) -> None:
         if self._logger.isEnabledFor(level):
-            self._logger.log(level, message, extra={"facts": facts}, exc_info=cause)
+            self._logger.log(level, message, extra={"fields": fields}, exc_info=cause)
 
 
 def configure(level: str, form: str, stream: TextIO | None = None) -> None:
-    """Sends log lines to `stream`, by default standard error; replaces earlier settings."""
+    """Send log lines to `stream` (default: stderr), replacing any earlier configuration."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
     root = logging.getLogger(ROOT)
@@ -59,7 +64,7 @@ def configure(level: str, form: str, stream: TextIO | None = None) -> None:
 
 
 def printable(text: str) -> str:
-    """`text` on one line: line breaks, control characters and bidi marks become escapes."""
+    """Escape line breaks, control characters and bidi marks, so that `text` is one line."""
     if text.isprintable():
         return text
     return "".join([c if c.isprintable() else ascii(c)[1:-1] for c in text])
@@ -70,17 +75,17 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [_time(record), f"{record.levelname:<7}", printable(record.getMessage())]
-        parts += [f"{name}={_field(value)}" for name, value in _facts(record).items()]
+        parts += [f"{name}={_format_value(value)}" for name, value in _fields(record).items()]
         lines = [" ".join(parts)]
         if record.exc_info:
-            # Indented: the text of an exception must not pass for a line of the log.
+            # Indented, so that an exception's text cannot forge a log line.
             trace = self.formatException(record.exc_info).split("\n")
             lines += [f"  {printable(line)}" for line in trace]
         return "\n".join(lines)
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time, level, logger, message, and the facts."""
+    """One JSON object per line: time, level, logger, message and the fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -88,23 +93,23 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
-            **_facts(record),
+            **_fields(record),
         }
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
 
 
-def _facts(record: logging.LogRecord) -> dict[str, object]:
-    facts: dict[str, object] = getattr(record, "facts", {})
-    return facts
+def _fields(record: logging.LogRecord) -> dict[str, object]:
+    fields: dict[str, object] = getattr(record, "fields", {})
+    return fields
 
 
 def _time(record: logging.LogRecord) -> str:
-    moment = datetime.fromtimestamp(record.created, UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    timestamp = datetime.fromtimestamp(record.created, UTC)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _field(value: object) -> str:
+def _format_value(value: object) -> str:
     text = str(value)
     return text if text.isprintable() and " " not in text and text else json.dumps(text)

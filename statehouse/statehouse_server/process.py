@@ -1,4 +1,4 @@
-"""Sets up the process of a node: file modes, open files, Python's run time, memory, its clock."""
+"""Process-wide setup: umask, file descriptor limit, interpreter tuning, memory and the clock."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ import sys
 import time
 from threading import Lock
 
+import psutil
+
 _PRIVATE = 0o077
-"""Files the node creates are for its own user only."""
+"""The umask: only the node's user can access the files it creates."""
 _CONNECTIONS_MAX = 65_536
 _FILES_RESERVED = 1024
 _OPEN_FILES = 65_536
 _SWITCH_S = 0.001
-"""How long a thread keeps Python's global lock while another one waits for it. The raft thread
-needs it after each message and sync: with Python's 5 ms a busy event loop delays every commit."""
+"""The GIL switch interval. The Raft thread needs the GIL after each message and fsync, so with
+Python's default of 5 ms a busy event loop delays every commit."""
 _YOUNG_OBJECTS_MAX = 20_000
 """Allocations between garbage collections; Python's default is 700."""
 _BACK_US_MAX = 60_000_000
@@ -26,10 +28,10 @@ _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 class Clock:
-    """UTC microseconds, for stamping commits and for reads at a time.
+    """Wall clock in UTC microseconds, for commit timestamps and reads at a point in time.
 
-    They do not go back by up to a minute, so that what was read at a time stays so. By more, a
-    clock that was wrong has been set right.
+    It holds still through backward steps of up to a minute, so that such reads are repeatable. A
+    larger step is taken to be the correction of a wrong clock, and is followed.
     """
 
     def __init__(self) -> None:
@@ -50,17 +52,17 @@ def prepare() -> None:
     _raise_open_files_limit()
     sys.setswitchinterval(_SWITCH_S)
     _make_garbage_collection_rare()
-    # gRPC writes a line for every connection that fails: strangers could fill the disk.
+    # gRPC logs every failed connection, so unauthenticated clients could fill the disk.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-    # gRPC has no setting for the least version of TLS. With a cipher that no certificate fits, only
-    # TLS 1.3 is left.
+    # gRPC has no setting for the minimum TLS version. Allowing only a TLS 1.2 cipher that no
+    # certificate can use leaves TLS 1.3.
     os.environ.setdefault("GRPC_SSL_CIPHER_SUITES", "PSK-AES256-CBC-SHA")
 
 
 def _raise_open_files_limit() -> None:
-    """Allows this process 65,536 open files, or as many as the system permits.
+    """Raise the file descriptor limit to 65,536, or to the hard limit if that is lower.
 
-    Each client takes one, and the usual limit of 1,024 leaves none for the database.
+    Each client uses one, and the usual limit of 1,024 would leave none for the database.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
@@ -69,9 +71,9 @@ def _raise_open_files_limit() -> None:
 
 
 def _make_garbage_collection_rare() -> None:
-    """Also exempts all objects that exist now.
+    """Collect garbage less often, and exempt all existing objects.
 
-    A node creates hardly any cycles, and searching for them took a tenth of its processor time.
+    A node creates few reference cycles, yet searching for them took a tenth of its CPU time.
     """
     gc.collect()
     gc.freeze()
@@ -79,7 +81,7 @@ def _make_garbage_collection_rare() -> None:
 
 
 def connections_max() -> int:
-    """Leaves half of the open files, and at most 1,024, to the database and the peers."""
+    """The client connection limit. Reserves half the file descriptors, at most 1,024."""
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files_max == resource.RLIM_INFINITY:
         return _CONNECTIONS_MAX
@@ -87,15 +89,14 @@ def connections_max() -> int:
 
 
 def memory_bytes() -> int:
-    """The memory this process takes now."""
-    with open("/proc/self/statm", "rb") as statm:
-        return int(statm.read().split()[1]) * resource.getpagesize()
+    """The resident set size of this process."""
+    return int(psutil.Process().memory_info().rss)
 
 
 def return_free_memory() -> None:
-    """Gives the system the freed memory that malloc keeps; takes milliseconds.
+    """Return memory that malloc has cached to the OS. Takes milliseconds.
 
-    Where many threads allocate megabytes, that grows to more than what is in use.
+    When many threads allocate megabytes, that cache outgrows the memory in use.
     """
     if _malloc_trim is not None:
         _malloc_trim(0)

@@ -1,4 +1,4 @@
-"""Defines the phases of a node's life, and the status it reports."""
+"""A node's lifecycle phases and the status it reports."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ if TYPE_CHECKING:
 
 
 class Phase(Enum):
-    """A phase of a node's life; operators see the values."""
+    """A phase of a node's lifecycle. The values are shown to operators."""
 
     STARTING = "starting"
-    """Opens its files and has not heard of the cluster yet."""
+    """Opening its files; no contact with the cluster yet."""
     FORMING = "forming"
-    """Waits for the other founding members; the cluster does not exist yet."""
+    """Waiting for the other initial members to bootstrap the cluster."""
     JOINING = "joining"
-    """Waits to be added to a cluster, or catches up before it may vote."""
+    """Waiting to be added to a cluster, or catching up as a learner."""
     SERVING = "serving"
-    """Votes in its cluster: leads, follows, or looks for a leader."""
+    """A voting member: leader, follower or candidate."""
     DRAINING = "draining"
-    """Refuses new calls, finishes those under way, hands leadership over."""
+    """Rejecting new calls, finishing those in flight, and transferring leadership."""
     REMOVED = "removed"
-    """No longer a member; refuses every call and says so."""
+    """No longer a member. Rejects every call."""
     FAILED = "failed"
-    """Stopped by a fault: this process can no longer vouch for its data."""
+    """Stopped by a fatal error. Its data can no longer be trusted."""
 
 
 class Event(Enum):
@@ -71,7 +71,7 @@ def next_phase(phase: Phase, event: Event) -> Phase:
 
 
 def can_answer(phase: Phase, *, leader_known: bool) -> bool:
-    """Whether the node can answer a client or name the leader; health reports this."""
+    """Whether the node can serve or redirect a client. This is what health checks report."""
     return phase is Phase.SERVING and leader_known
 
 
@@ -81,7 +81,7 @@ def has_status(phase: Phase) -> bool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemberFacts:
+class MemberStatus:
     """One member of the cluster, as the reporting node sees it; addresses are host:port."""
 
     name: str
@@ -93,14 +93,14 @@ class MemberFacts:
     match_index: int = 0
     """The last log index known to match the leader's; 0 unless the reporting node leads."""
     problem: str = ""
-    """Why it cannot store the state it needs; known to the leader only."""
+    """Why it cannot store the state it needs. Known only to the leader."""
     level: int = 0
-    """The highest feature level that its program knows; 0 while it is not connected."""
+    """The highest feature level it supports, or 0 while it is disconnected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """A node's status at one moment."""
+    """A snapshot of a node's status."""
 
     name: str
     node_uuid: str
@@ -111,8 +111,8 @@ class NodeStatus:
     term: int
     leader: LeaderHint | None
     ready: bool
-    """Leads, and can propose and read."""
-    members: tuple[MemberFacts, ...]
+    """Whether it is the leader and can serve writes and linearizable reads."""
+    members: tuple[MemberStatus, ...]
     log_first_index: int
     log_last_index: int
     commit_index: int
@@ -123,19 +123,19 @@ class NodeStatus:
     level: int = 0
     """The cluster's feature level."""
     erased_through: int = 0
-    """The values of erasures up to this commit_ts are in none of its files."""
+    """Values erased up to this commit_ts have been removed from all of its files."""
     expiry_fault: str = ""
-    """Why values with a ttl do not expire while this node leads."""
+    """Why this leader cannot expire values with a TTL, if it cannot."""
     origin: Origin
     certificate_issuer: str = ""
-    """The authority that signed its certificate."""
+    """The CA that signed its certificate."""
     certificate_ends_at_us: int = 0
-    """0: it has none."""
+    """When its certificate expires, or 0 without one."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateFile:
-    """One file of a copy; only tables have a fingerprint, by which they are known for ever."""
+    """One file of a checkpoint. Only SST files, which are immutable, have a fingerprint."""
 
     name: str
     size_bytes: int
@@ -144,7 +144,7 @@ class StateFile:
 
 @dataclass(frozen=True, slots=True)
 class StateCopy:
-    """A copy of the state as of one commit."""
+    """A checkpoint of the state as of one commit."""
 
     commit_ts: int
     committed_at_us: int
@@ -155,7 +155,7 @@ class StateCopy:
 
 
 CopyPart = StateCopy | bytes | None
-"""First None until there is a copy, then what it is, then the bytes of its files in order."""
+"""A checkpoint stream: None until it is ready, then its manifest, then its files' bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,4 +166,4 @@ class AddStep:
     bytes_sent: int
     bytes_total: int
     entries_behind: int
-    member: MemberFacts
+    member: MemberStatus

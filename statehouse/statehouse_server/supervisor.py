@@ -1,6 +1,6 @@
 """Restarts background jobs that fail.
 
-For jobs that write no state. A failure of one that does stops the node: see `start_work`.
+Only for jobs that write no state. If one that does fails, the node stops: see `start_work`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _BACKOFF_S_MAX: Final = 30.0
 
 
 async def supervise(name: str, job: Callable[[], Awaitable[None]]) -> None:
-    """Runs `job` until it returns or is cancelled; logs each failure, and starts it again."""
+    """Run `job` until it returns or is cancelled. Log failures and restart it with backoff."""
     backoff_s = _BACKOFF_S_MIN
     while True:
         try:
             return await job()
         except Exception as error:
-            _log.error("A background job failed and is restarted", cause=error, job=name)
+            _log.error("Background job failed; restarting it", cause=error, job=name)
         await asyncio.sleep(backoff_s)
         backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)

@@ -90,7 +90,7 @@ class Machines:
         peers = [f"n{index}={peer.peer_address}" for index, peer in enumerate(self.nodes[:3], 1)]
         return (
             f"--name {name} --listen {node.client_address} --data data-{name} "
-            f"--secure secure/{name} --peer-listen {node.peer_address} "
+            f"--certs-dir secure/{name} --peer-listen {node.peer_address} "
             + ("--join" if joins else f"--peers {','.join(peers)}")
         )
 

@@ -47,7 +47,12 @@ class SecureCluster:
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
-        secure = ["--secure", str(self.folder / "secure" / node.name), "--clients", self._clients]
+        secure = [
+            "--certs-dir",
+            str(self.folder / "secure" / node.name),
+            "--client-auth",
+            self._clients,
+        ]
         node.start([*(flags or ("--peers", peers)), *secure, *self._flags])
 
     def join(self):

@@ -39,7 +39,7 @@ class ShiftedNode:
 
     def start(self):
         """Returns when the node is the leader."""
-        command = self._command("--end-with", os.getpid())
+        command = self._command("--parent-pid", os.getpid())
         with self.log.open("ab") as log:
             self.skip_log()
             self._process = subprocess.Popen(

@@ -42,7 +42,7 @@ KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 
 @pytest.fixture(scope="module")
 def secure(tmp_path_factory):
-    flags = "--stale-without-leader", "3"
+    flags = "--max-stale-read-time", "3"
     with SecureCluster(tmp_path_factory.mktemp("access"), flags=flags) as cluster:
         cluster.create_user("clerk", Grant.on("default/bill-*", "read", "write"))
         with cluster.client() as admin:

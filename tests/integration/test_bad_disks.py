@@ -59,7 +59,7 @@ def test_leader_that_reads_corrupt_data_stops_and_another_node_responds(fresh_cl
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
         eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S)
         log = cluster.node(3).log.read_text()
-        assert "Fault: this node stops now" in log
+        assert "Fatal error; the node is stopping" in log
         assert "cannot read the database" in log
 
 

@@ -67,7 +67,7 @@ def test_diverged_member_stops_and_the_cluster_continues(
         cluster.spawn(3)
         eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S, what="n3 to stop")
         log = cluster.node(3).log.read_text()
-        assert "Fault: this node stops now" in log
+        assert "Fatal error; the node is stopping" in log
         assert f"at commit_ts {COMMITS} the history of n3 has the hash {'ee' * HASH_BYTES}" in log
         assert "remove n3 from the cluster" in log
         with client.begin_transaction() as tx:

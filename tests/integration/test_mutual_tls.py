@@ -98,7 +98,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
 
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
     monkeypatch.setattr(_x509, "OWNER", "spiffe://corp/")
-    names = "--names", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
+    names = "--cert-name-patterns", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
         cluster.ca.issue_user("ada")
         # Signed by the same CA, but the name matches neither pattern.

@@ -74,7 +74,7 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     peer, other = cluster.node(5).peer_address, cluster.node(6).peer_address
     node = ["--data", new, "--name", "n1", "--peer-listen", peer]
     rejected = recover("--from", source, "--new-cluster", *node, "--listen", "127.0.0.1:0")
-    assert "clients cannot be sent to 127.0.0.1:0" in rejected.stderr
+    assert "cannot advertise 127.0.0.1:0" in rejected.stderr
     assert not new.exists()
     node += ["--listen", cluster.node(5).client_address]
     created = recover("--from", source, "--new-cluster", *node)

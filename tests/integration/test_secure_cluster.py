@@ -292,7 +292,7 @@ def test_node_reports_problems_with_its_certificate_directory(machines):
     wrong = machines.folder / "wrong"
     shutil.copytree(machines.folder / "secure/n1", wrong)
     node = machines.nodes[1]
-    flags = f"--name n2 --listen {node.client_address} --data wrong-data --secure wrong"
+    flags = f"--name n2 --listen {node.client_address} --data wrong-data --certs-dir wrong"
     machines.run(f"! command statehoused {flags} 2>errors; grep -q 'this node is n2: copy' errors")
     (wrong / "node.key").chmod(0o644)
     machines.run(

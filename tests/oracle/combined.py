@@ -62,7 +62,7 @@ class Scenario:
     def __init__(self, seed, directory):
         secure = directory / "secure"
         CertificateAuthority.create(secure, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
-        flags = "--secure", secure / "n1", "--clients", "tokens", "--log-level", "debug"
+        flags = "--certs-dir", secure / "n1", "--client-auth", "tokens", "--log-level", "debug"
         self.node = ShiftedNode(directory, *flags)
         self.steps = Steps(Random(seed), self.node)
         self.admin_file, self.limited_file = secure / "admin.toml", secure / "limited.toml"

@@ -11,7 +11,7 @@ from statehouse import config as sdk_config
 
 def test_who_makes_a_cluster_that_cannot_grow_learns_it_at_once(tmp_path):
     for flags, told in (
-        ({}, "to add some, make it again with --peer-listen"),
+        ({}, "to allow that, create it again with --peer-listen"),
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config

@@ -50,9 +50,9 @@ def test_an_empty_variable_counts_as_not_set():
 def test_probes_and_metrics_are_shown_to_other_machines_as_clients_are():
     for address in ("", "127.0.0.1:0"):
         assert loaded({"http_listen": address}).http_listen == address
-    with pytest.raises(ConfigError, match=r"http_listen .* reaches beyond this machine"):
+    with pytest.raises(ConfigError, match=r"http_listen .* is not a loopback address"):
         loaded({"http_listen": "0.0.0.0:9464"})
-    for more in ({"secure": "secure/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
+    for more in ({"certs_dir": "secure/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
         assert loaded({"http_listen": "0.0.0.0:9464", **more}).http_listen == "0.0.0.0:9464"
 
 
@@ -129,7 +129,7 @@ def test_the_source_of_a_bad_value_is_told():
         ({"peers": "n1=10.0.0.1:50051"}, True),
         ({"listen": "127.0.0.1:50051"}, False),
         ({"listen": "0.0.0.0:50051", "insecure": True}, False),
-        ({"listen": "0.0.0.0:50051", "secure": "secure/n1"}, False),
+        ({"listen": "0.0.0.0:50051", "certs_dir": "secure/n1"}, False),
     ],
 )
 def test_a_node_alone_that_others_can_reach_secures_itself(flags, secures_itself):
@@ -144,7 +144,7 @@ def test_somebody_may_say_that_the_network_is_trusted():
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("nmae = 1", "not a setting"),
+        ("nmae = 1", "unknown setting"),
         ('[peers]\nn1 = "a:1"\nhttp_listen = "a:2"', "http_listen below .peers.*move it above"),
         ("name = ", "not valid TOML"),
         ("name = 5", "not a string"),
@@ -166,22 +166,32 @@ def test_a_reserve_is_a_whole_number_of_mib(tmp_path):
 
 
 def test_stale_reads_without_a_leader_end_after_five_minutes_or_as_it_is_set():
-    assert loaded().stale_without_leader_s == 300
-    assert loaded(flags={"stale_without_leader_s": "0"}).stale_without_leader_s == 0
-    with pytest.raises(ConfigError, match="stale_without_leader_s"):
-        loaded(environment={"STATEHOUSE_STALE_WITHOUT_LEADER": "-1"})
+    assert loaded().max_stale_read_time_s == 300
+    assert loaded(flags={"max_stale_read_time_s": "0"}).max_stale_read_time_s == 0
+    with pytest.raises(ConfigError, match="max_stale_read_time_s"):
+        loaded(environment={"STATEHOUSE_MAX_STALE_READ_TIME": "-1"})
 
 
 def test_an_interval_is_read_from_anywhere_and_must_make_sense(tmp_path):
-    assert loaded().compare_interval_s == 10
-    assert loaded(flags={"compare_interval_s": "0.5"}).compare_interval_s == 0.5
-    assert loaded(environment={"STATEHOUSE_COMPARE_INTERVAL": "0"}).compare_interval_s == 0
-    assert loaded(file=written(tmp_path, "compare_interval_s = 3")).compare_interval_s == 3
+    assert loaded().consistency_check_interval_s == 10
+    assert loaded(flags={"consistency_check_interval_s": "0.5"}).consistency_check_interval_s == 0.5
+    assert (
+        loaded(
+            environment={"STATEHOUSE_CONSISTENCY_CHECK_INTERVAL": "0"}
+        ).consistency_check_interval_s
+        == 0
+    )
+    assert (
+        loaded(
+            file=written(tmp_path, "consistency_check_interval_s = 3")
+        ).consistency_check_interval_s
+        == 3
+    )
     for impossible in ("soon", "-1", "0.01", "1e9", "nan"):
-        with pytest.raises(ConfigError, match="compare_interval_s"):
-            loaded(flags={"compare_interval_s": impossible})
-    with pytest.raises(ConfigError, match="compare_interval_s"):
-        loaded(file=written(tmp_path, "compare_interval_s = true"))
+        with pytest.raises(ConfigError, match="consistency_check_interval_s"):
+            loaded(flags={"consistency_check_interval_s": impossible})
+    with pytest.raises(ConfigError, match="consistency_check_interval_s"):
+        loaded(file=written(tmp_path, "consistency_check_interval_s = true"))
 
 
 def test_a_file_that_is_not_there_is_refused_in_words(tmp_path):
@@ -192,7 +202,7 @@ def test_a_file_that_is_not_there_is_refused_in_words(tmp_path):
 def test_what_is_shown_means_the_same_when_read_back(tmp_path):
     flags = {"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2", "data_dir": 'a "b"\\c'}
     effective = load(flags, {}, None)
-    shown = cli.shown(effective)
+    shown = cli.format_config(effective)
     assert len(shown.splitlines()) == len(dataclasses.fields(NodeConfig))
     assert tomllib.loads(shown)["name"] == "n2"
     assert loaded(file=written(tmp_path, shown)) == effective.config

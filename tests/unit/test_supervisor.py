@@ -18,4 +18,4 @@ def test_a_failed_job_is_logged_and_restarted(caplog):
 
     asyncio.run(supervise("revocations", job))
     assert runs == [0, 1]
-    assert "A background job failed" in caplog.text
+    assert "Background job failed" in caplog.text

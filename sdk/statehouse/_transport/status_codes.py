@@ -109,7 +109,7 @@ _ADVICE: Final = {
     _SILENT: "it takes connections and does not answer: is the node "
     "suspended, or its machine overloaded?",
     "WRONG_VERSION_NUMBER": "it does not encrypt: leave out the credentials, or start it with "
-    "--secure",
+    "--certs-dir",
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not of the authority in the credentials, or "
     "does not count by the clock of this machine",
     "Hostname Verification": "its certificate does not name this host: use a name or address that "

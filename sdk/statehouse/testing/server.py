@@ -51,7 +51,14 @@ class Server:
         # An unnamed file needs no cleanup.
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(
-                [*DAEMON, "--use-memory", "--listen", f"{HOST}:0", "--end-with", str(os.getpid())],
+                [
+                    *DAEMON,
+                    "--use-memory",
+                    "--listen",
+                    f"{HOST}:0",
+                    "--parent-pid",
+                    str(os.getpid()),
+                ],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

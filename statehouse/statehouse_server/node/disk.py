@@ -109,7 +109,7 @@ def reserve_bytes_of(directory: Path) -> int:
     return min(max(share, limits.DISK_RESERVE_BYTES_MIN), limits.DISK_RESERVE_BYTES_MAX)
 
 
-class Shortage(NamedTuple):
+class DiskPressure(NamedTuple):
     """Why this leader must not take writes now."""
 
     names: tuple[str, ...]
@@ -131,7 +131,7 @@ class Shortage(NamedTuple):
         )
 
 
-def shortage_of(status: Status) -> Shortage | None:
+def shortage_of(status: Status) -> DiskPressure | None:
     """Returns None while the leader and a majority have room."""
     voters = [member for member in status.members if member.voter]
     roomy = [member for member in voters if member.has_room]
@@ -143,7 +143,7 @@ def shortage_of(status: Status) -> Shortage | None:
         return None
     able = [member for member in roomy if member.connected and has_majority]
     successor = max(able, key=lambda member: member.match_index, default=None)
-    return Shortage(names, "" if successor is None else successor.member.name)
+    return DiskPressure(names, "" if successor is None else successor.member.name)
 
 
 def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:

@@ -142,7 +142,7 @@ def clock_fault(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) 
     )
 
 
-class Endings:
+class ExpiryWorker:
     """Proposes the ends, from `follow(leads=True)` to `follow(leads=False)`."""
 
     def __init__(self, node: Node, store: StateStore, consensus: Consensus) -> None:

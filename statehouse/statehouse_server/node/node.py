@@ -21,7 +21,7 @@ from statehouse_server.node import translation
 from statehouse_server.node.checkpoint import copy_state
 from statehouse_server.node.disk import is_urgent, shortage_of
 from statehouse_server.node.erasure import Erasing
-from statehouse_server.node.expiry import Endings
+from statehouse_server.node.expiry import ExpiryWorker
 from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.node.monitoring.faults import FaultLog
 from statehouse_server.node.reclaiming import Reclaiming
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from statehouse_server.core.errors import LeaderHint
     from statehouse_server.core.model import Committed, Submission
     from statehouse_server.node.waiting import CommitCallback
-    from statehouse_server.status import AddStep, CopyPart, MemberFacts, NodeStatus
+    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
     from statehouse_server.storage.state_store import StateStore
     from statehouse_server.storage.views import StateView
 
@@ -97,7 +97,7 @@ class Node:
         self._erasing = Erasing(self, settings, store, self._consensus)
         self._faults = FaultLog(settings, self._consensus.clocks_ahead_s)
         self._barriers = Barriers(self._loop, self._consensus.barrier, counts.barrier_durations)
-        self._endings = Endings(self, store, self._consensus)
+        self._endings = ExpiryWorker(self, store, self._consensus)
         self._retention = Retention(self, store, self._endings)
         self._work: list[asyncio.Task[None]] = []
         self.wait_for_lease = self._endings.wait_for_end
@@ -313,7 +313,7 @@ class Node:
             # The change goes on without its caller, who may never see its error.
             change.add_done_callback(_log_failed_addition)
 
-    async def remove_member(self, name: str) -> tuple[MemberFacts, ...]:
+    async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         self.require_leading()
         if name == self._settings.name:
             await self.transfer("")

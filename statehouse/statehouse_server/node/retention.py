@@ -19,7 +19,7 @@ from statehouse_server.logs import Log
 
 if TYPE_CHECKING:
     from statehouse_server.core.apply.retention.watermarks import Sweep
-    from statehouse_server.node.expiry import Endings
+    from statehouse_server.node.expiry import ExpiryWorker
     from statehouse_server.node.node import Node
     from statehouse_server.storage.state_store import StateStore
 
@@ -55,7 +55,7 @@ def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False)
 class Retention:
     """Trims while it runs."""
 
-    def __init__(self, node: Node, store: StateStore, endings: Endings) -> None:
+    def __init__(self, node: Node, store: StateStore, endings: ExpiryWorker) -> None:
         self._node = node
         self._store = store
         self._endings = endings

@@ -15,7 +15,7 @@ from statehouse_cluster.interfaces import (
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Rejected
-from statehouse_server.status import AddStep, Event, MemberFacts, NodeStatus, Phase
+from statehouse_server.status import AddStep, Event, MemberStatus, NodeStatus, Phase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -77,9 +77,9 @@ def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
     return None if leader is None else LeaderHint(leader.name, leader.client_address, term)
 
 
-def member_facts(status: MemberStatus) -> MemberFacts:
+def member_facts(status: MemberStatus) -> MemberStatus:
     member = status.member
-    return MemberFacts(
+    return MemberStatus(
         name=member.name,
         node_uuid=member.uuid,
         peer_address=member.peer_address,

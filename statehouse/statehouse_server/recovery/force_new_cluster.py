@@ -67,7 +67,7 @@ _OWN: Final = (
 """All that a process can leave that was killed while it filled a directory."""
 
 
-class RecoveryRefused(Exception):
+class RecoveryError(Exception):
     """Nothing was made; the text says why, and what to do."""
 
 
@@ -99,7 +99,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     """What a stopped member's directory holds; nothing in it is changed.
 
     without_log: as if the log ended with the state.
-    Raises RecoveryRefused, IdentityError, StoreOpenError, JournalCorruptError or OSError.
+    Raises RecoveryError, IdentityError, StoreOpenError, JournalCorruptError or OSError.
     """
     with _locked(source) as identity, tempfile.TemporaryDirectory() as folder:
         scratch = Path(folder)
@@ -111,9 +111,9 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
             configuration = recovery.configuration_on_disk(journal, state.index, stored)
             end = journal.last_index, journal.term_at(journal.last_index)
     if configuration.level > feature_levels.FEATURE_LEVEL:
-        raise RecoveryRefused(feature_levels.outdated(configuration.level))
+        raise RecoveryError(feature_levels.outdated(configuration.level))
     if all(member.uuid != identity.uuid for member in configuration.members):
-        raise RecoveryRefused(
+        raise RecoveryError(
             f"{identity.name} was removed from cluster {identity.cluster_id}, or never became a "
             "member: what it holds ends there; recover from a member's directory"
         )
@@ -121,7 +121,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
 
 
 def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
-    """Raises RecoveryRefused unless a majority of the members is gone.
+    """Raises RecoveryError unless a majority of the members is gone.
 
     Returns what to know of another cluster that has their addresses now, or "".
     Somebody who takes a connection and says nothing that can be read may be a member, too.
@@ -141,14 +141,14 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
         elif reply.state == "member" and reply.cluster_id != me.cluster_id:
             others.append(f"{member.name} runs in cluster {reply.cluster_id}")
     if len(alive) >= majority(len(survivor.members)):
-        raise RecoveryRefused(
+        raise RecoveryError(
             f"cluster {me.cluster_id} is not lost: {', '.join(alive)} answer, a majority of "
             f"{len(survivor.members)}; start {me.name} again, or replace it"
         )
     if len(alive) + len(unclear) >= majority(len(survivor.members)):
-        raise RecoveryRefused(
+        raise RecoveryError(
             f"cluster {me.cluster_id} may be alive: somebody listens for {'; '.join(unclear)}. If "
-            "its nodes have certificates, give --secure such a folder; else end what listens"
+            "its nodes have certificates, give --certs-dir such a folder; else end what listens"
         )
     if not others:
         return ""
@@ -330,14 +330,12 @@ def _locked(source: Path) -> Iterator[Identity]:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         identity = directory.load()
         if identity is None or not identity.begun:
-            raise RecoveryRefused(f"{source} holds no state: its node never was a member")
+            raise RecoveryError(f"{source} holds no state: its node never was a member")
         yield identity
     except BlockingIOError:
         raise DirectoryInUseError(source, (source / LOCK_FILE).read_text().strip()) from None
     except FileNotFoundError as error:
-        raise RecoveryRefused(
-            f"{source} is no data directory: {error.filename} is missing"
-        ) from None
+        raise RecoveryError(f"{source} is no data directory: {error.filename} is missing") from None
     finally:
         directory.close()
 
@@ -345,22 +343,20 @@ def _locked(source: Path) -> Iterator[Identity]:
 def _check_target(source: Path, target: Path) -> None:
     here, there = source.resolve(), target.resolve()
     if here == there or here in there.parents or there in here.parents:
-        raise RecoveryRefused(
-            f"{target} and {source} are one, or within each other; choose another"
-        )
+        raise RecoveryError(f"{target} and {source} are one, or within each other; choose another")
 
 
 def _check_free(target: Path) -> None:
-    """Raises RecoveryRefused if `target` holds more than what a killed process left there."""
+    """Raises RecoveryError if `target` holds more than what a killed process left there."""
     if (target / IDENTITY_FILE).exists():
-        raise RecoveryRefused(
+        raise RecoveryError(
             f"{target} is not empty; if this command made what is there, that is whole: start the "
             "node. Else give the new cluster a directory of its own"
         )
     was_killed = (target / "journal" / _UNFINISHED).exists()
     for path in target.iterdir():
         if path.name not in _OWN or (path.is_dir() and any(path.iterdir()) and not was_killed):
-            raise RecoveryRefused(
+            raise RecoveryError(
                 f"{target} is not empty, it has {path.name}; give the new cluster a directory of "
                 "its own"
             )
@@ -374,13 +370,13 @@ def _remove(path: Path) -> None:
 
 
 def check_room(target: Path, size_bytes: int) -> None:
-    """Raises RecoveryRefused if the disk of `target` has no room for this and a reserve."""
+    """Raises RecoveryError if the disk of `target` has no room for this and a reserve."""
     place = target.resolve()
     parent = next(folder for folder in (place, *place.parents) if folder.exists())
     needed = size_bytes + reserve_bytes_of(parent)
     free = shutil.disk_usage(parent).free
     if free < needed:
-        raise RecoveryRefused(
+        raise RecoveryError(
             f"the copy needs {needed} bytes, and the disk of {target} has {free} free; free some, "
             "or choose another disk"
         )

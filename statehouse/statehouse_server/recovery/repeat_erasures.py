@@ -12,7 +12,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Rejected
 from statehouse_server.core.system_records import Erasure, Removal, SystemRecord
 from statehouse_server.recovery.force_new_cluster import (
-    RecoveryRefused,
+    RecoveryError,
     append,
     commit_system_record,
 )
@@ -40,7 +40,7 @@ class PastErasure(Struct, frozen=True):
 
 
 def read_list(path: Path) -> list[PastErasure]:
-    """Reads JSON documents, each an erasure or an array. Raises RecoveryRefused or OSError."""
+    """Reads JSON documents, each an erasure or an array. Raises RecoveryError or OSError."""
     text = path.read_text("utf-8", errors="replace").strip()
     decode = json.JSONDecoder().raw_decode
     erasures: list[PastErasure] = []
@@ -50,7 +50,7 @@ def read_list(path: Path) -> list[PastErasure]:
             entries = document if isinstance(document, list) else [document]
             erasures.extend(_checked(msgspec.convert(entry, PastErasure)) for entry in entries)
         except (ValueError, msgspec.ValidationError) as error:
-            raise RecoveryRefused(
+            raise RecoveryError(
                 f"{path} is no list of erasures: number {len(erasures) + 1} in it has a fault: "
                 f"{error}; it holds what `statehousectl -o json erase` wrote, or the "
                 "JSON of `erase(...).to_dict()`"
@@ -71,7 +71,7 @@ def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
     Agents that began later are in no backup, so there is nothing to erase of them.
 
     Raises:
-        RecoveryRefused: An erasure is not in the restored history although its commit_ts is.
+        RecoveryError: An erasure is not in the restored history although its commit_ts is.
     """
     last = store.origin.commit_ts
     with store.view() as view:
@@ -106,5 +106,5 @@ def _commit(store: StateStore, erasure: PastErasure, mark: SystemRecord) -> None
         raise _refused(erasure, answer.message)
 
 
-def _refused(erasure: PastErasure, why: str) -> RecoveryRefused:
-    return RecoveryRefused(f"the erasure at commit_ts {erasure.commit_ts}: {why}")
+def _refused(erasure: PastErasure, why: str) -> RecoveryError:
+    return RecoveryError(f"the erasure at commit_ts {erasure.commit_ts}: {why}")

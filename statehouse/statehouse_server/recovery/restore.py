@@ -14,7 +14,7 @@ from statehouse_server.core.codec import STORE_FORMAT
 from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.force_new_cluster import (
-    RecoveryRefused,
+    RecoveryError,
     commit_system_record,
     found,
     take_over,
@@ -54,7 +54,7 @@ def restore(
     at: the last commit to restore, or the time up to which; None: all of them.
     erasures: done again where the restored history does not have them.
     after_epoch: see `take_over`. warn: is called if the backup is labelled as stale.
-    Raises BackupError, RecoveryRefused, StoreOpenError or OSError; `target` is removed then.
+    Raises BackupError, RecoveryError, StoreOpenError or OSError; `target` is removed then.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
@@ -73,7 +73,7 @@ def restore(
                     store, namespace, "", rule, "it had trimmed what was restored"
                 )
                 if isinstance(answer, Rejected):
-                    raise RecoveryRefused(f"a retention rule cannot be recorded: {answer.message}")
+                    raise RecoveryError(f"a retention rule cannot be recorded: {answer.message}")
             erase_again(store, erasures)
             journal.reset(*store.position())
             return store.head, store.origin.epoch

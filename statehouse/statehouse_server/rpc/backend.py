@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from statehouse_server.core.errors import LeaderHint
     from statehouse_server.core.model import Submission
     from statehouse_server.core.system_records.access import Access
-    from statehouse_server.status import AddStep, CopyPart, MemberFacts, NodeStatus, Phase
+    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus, Phase
     from statehouse_server.storage.views import StateView as StateView
 
 
@@ -121,7 +121,7 @@ class Backend(Protocol):
     def add_member(self, peer_address: str) -> AsyncGenerator[AddStep, None]:
         """Adds the node that listens there; yields its progress until it votes."""
 
-    async def remove_member(self, name: str) -> tuple[MemberFacts, ...]:
+    async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         """Removes a member; returns those that remain."""
 
     async def transfer(self, name: str) -> LeaderHint:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from statehouse_server.rpc.backend import Backend, StateView
     from statehouse_server.rpc.channels import Channels
-    from statehouse_server.status import MemberFacts
+    from statehouse_server.status import MemberStatus
 
 _log = Log("divergence")
 
@@ -135,7 +135,7 @@ class DivergenceCheck:
             self._backend.counts.confirm_history()
         return is_conclusive
 
-    async def _ask_all(self, others: list[MemberFacts], cluster_id: str) -> list[PeerChain]:
+    async def _ask_all(self, others: list[MemberStatus], cluster_id: str) -> list[PeerChain]:
         try:
             view = await self._backend.view(stale=True)
         except RequestError:
@@ -146,7 +146,9 @@ class DivergenceCheck:
         finally:
             view.close()
 
-    async def _ask(self, member: MemberFacts, cluster_id: str, view: StateView) -> PeerChain | None:
+    async def _ask(
+        self, member: MemberStatus, cluster_id: str, view: StateView
+    ) -> PeerChain | None:
         """One member's chain; None if it is silent or another node answers at its address."""
         address = member.client_address
         if not address:

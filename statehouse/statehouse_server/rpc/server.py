@@ -52,7 +52,7 @@ from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.state import StateService
-from statehouse_server.rpc.services.watch import Followers
+from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 from statehouse_server.supervisor import supervise
@@ -183,27 +183,27 @@ class RpcServer:
         git_sha: str,
         *,
         now_us: NowUs,
-        compare_interval_s: float = 0,
+        consistency_check_interval_s: float = 0,
         secure: Path | None = None,
-        stale_without_leader_s: float = 0,
+        max_stale_read_time_s: float = 0,
         ban: Callable[[Collection[str], Mapping[str, int]], None] = lambda *banned: None,
     ) -> None:
         """Starts all services on top of `backend`.
 
         now_us: the clock that stamps commits.
-        compare_interval_s: seconds between checks against the other members' history; 0: none.
+        consistency_check_interval_s: seconds between history comparisons; 0 disables them.
         secure: the folder of this node's certificates, where the first admin's digest may be.
-        stale_without_leader_s: how long stale reads go on without a leader; 0: for ever.
+        max_stale_read_time_s: how long stale reads go on without a leader; 0: for ever.
         ban: is told which certificates are revoked, as `AccessRules.banned` has them.
         """
         pacer = Pacer(backend.is_committing, self._outbox)
         reads = Reads(backend, pacer, now_us)
-        followers = Followers(backend, pacer)
+        followers = WatchHub(backend, pacer)
         replays, guard = Replays(reads, followers), None
         state = StateService(reads, replays)
         route = LeaderRoute(backend, state, self._channels)
         if self._credentials is not None:
-            about = now_us, route.last_commit_ts, stale_without_leader_s, self._owner_of
+            about = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
             guard = self._guard = Guard(backend, self._clients, *about)
             self._channels.token = guard.node_token
             self._start_job("bans", partial(_enforce_bans, guard, ban))
@@ -250,8 +250,8 @@ class RpcServer:
         if secure is not None and self._clients == TOKENS:
             first = FirstAdmin(backend, secure / FILE, lambda: os.urandom(16))
             self._start_job("first admin", first.run)
-        if compare_interval_s:
-            divergence = DivergenceCheck(backend, self._channels, compare_interval_s)
+        if consistency_check_interval_s:
+            divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
             self._start_job("divergence", divergence.run)
 
     def _start_job(self, name: str, job: Callable[[], Awaitable[None]]) -> None:

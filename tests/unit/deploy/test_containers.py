@@ -91,8 +91,8 @@ def test_documented_command_creates_the_node_certificates(
     directory = secure(f"{platform}.yaml")
     for node in request.getfixturevalue(platform):
         settings = config.load({}, image | node, None).config
-        assert Path(settings.secure).name == settings.name
-        commands.certificates(replace(settings, secure=str(directory / settings.name)))
+        assert Path(settings.certs_dir).name == settings.name
+        commands.certificates(replace(settings, certs_dir=str(directory / settings.name)))
     volumes = {volume["name"]: volume for volume in stateful_set["template"]["spec"]["volumes"]}
     mounted = {
         item["path"]

@@ -121,7 +121,7 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
                 await asyncio.sleep(0)
 
     run(scenario)
-    told = [record.facts for record in caplog.records if record.message == "Leader changed"]
+    told = [record.fields for record in caplog.records if record.message == "Leader changed"]
     assert told == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
 
 

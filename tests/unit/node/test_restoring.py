@@ -17,7 +17,7 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.keys import Table, latest_key, record_key
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import restore as restoring
-from statehouse_server.recovery.force_new_cluster import RecoveryRefused, make_cluster
+from statehouse_server.recovery.force_new_cluster import RecoveryError, make_cluster
 from statehouse_server.recovery.repeat_erasures import PastErasure, read_list
 from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
@@ -118,7 +118,7 @@ def test_what_cannot_be_restored_leaves_nothing_behind(backup, tmp_path):
     new = tmp_path / "new"
     new.mkdir()
     (new / "mine").write_text("precious")
-    with pytest.raises(RecoveryRefused, match="is not empty"):
+    with pytest.raises(RecoveryError, match="is not empty"):
         restore(backup, new, **PLACE)
     assert [path.name for path in new.iterdir()] == ["mine"]
     whole = tmp_path / "whole"
@@ -149,7 +149,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
     head = restore(backup, killed, **PLACE).head
     assert head.commit_ts == 4
-    with pytest.raises(RecoveryRefused, match="if this command made what is there"):
+    with pytest.raises(RecoveryError, match="if this command made what is there"):
         restore(backup, killed, **PLACE)
 
 
@@ -160,7 +160,7 @@ def test_what_a_kill_left_in_the_first_moment_is_used_and_never_what_somebody_pu
     DataDirectory.open(new).close()
     (new / "secure").mkdir()
     (new / "secure" / "mine").write_text("precious")
-    with pytest.raises(RecoveryRefused, match="is not empty, it has secure"):
+    with pytest.raises(RecoveryError, match="is not empty, it has secure"):
         restore(backup, new, **PLACE)
     shutil.rmtree(new / "secure")
     assert restore(backup, new, **PLACE).head.commit_ts == 4
@@ -248,7 +248,7 @@ def faults(store):
 )
 def test_a_list_that_cannot_be_read_is_refused(tmp_path, text, fault):
     (tmp_path / "erased").write_text(text)
-    with pytest.raises(RecoveryRefused, match=fault):
+    with pytest.raises(RecoveryError, match=fault):
         read_list(tmp_path / "erased")
 
 
@@ -261,7 +261,7 @@ def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path
     erased = ErasureStatus(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
     listed = tmp_path / "erased"
     listed.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
-    with pytest.raises(RecoveryRefused, match="dry run"):
+    with pytest.raises(RecoveryError, match="dry run"):
         read_list(listed)
     listed.write_text(json.dumps([erased.to_dict()]))
     restore(backup, tmp_path / "new", **PLACE, erasures=read_list(listed))
@@ -281,7 +281,7 @@ def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_reject
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
     known, diverged = (PastErasure("default", agent, 2, "k") for agent in ("a", "b"))
-    with pytest.raises(RecoveryRefused, match="not an erasure of 'b'"):
+    with pytest.raises(RecoveryError, match="not an erasure of 'b'"):
         restore(backup, tmp_path / "new", **PLACE, erasures=[known, diverged])
     assert not (tmp_path / "new").exists()
     assert restore(backup, tmp_path / "new", **PLACE, erasures=[known]).head.commit_ts == 3
@@ -289,7 +289,7 @@ def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_reject
 
 def test_an_erasure_that_nobody_could_have_made_is_refused(backup, tmp_path):
     wrong = PastErasure("default", "a\x00", 9)
-    with pytest.raises(RecoveryRefused, match="the erasure at commit_ts 9"):
+    with pytest.raises(RecoveryError, match="the erasure at commit_ts 9"):
         restore(backup, tmp_path / "new", **PLACE, erasures=[wrong])
     assert not (tmp_path / "new").exists()
 

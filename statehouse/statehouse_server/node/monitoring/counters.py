@@ -1,4 +1,4 @@
-"""Counts what a node does, in plain numbers: one thread writes each, any thread reads it."""
+"""Lock-free counters behind the metrics. Each has one writer thread and any number of readers."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records.access import Quota
+from statehouse_server.logs import Log
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,29 +22,31 @@ _LIKELY: Final = (
     Reason.OUTCOME_UNKNOWN,
     Reason.INTERNAL,
 )
-"""They begin at 0: Prometheus overlooks the first increase of a series that it has not seen."""
+"""Exported from 0, because Prometheus misses the first increase of a series it has not seen."""
+
+_log = Log("calls")
 
 
 class Histogram:
-    """Durations in buckets: the first ends at 0.1 ms, each further one at twice that."""
+    """A latency histogram with exponential buckets: 0.1 ms, 0.2 ms, 0.4 ms and so on."""
 
     BOUNDS_S: Final = tuple([0.0001 * 2**number for number in range(17)])
     __slots__ = ("counts", "sum_s")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(self.BOUNDS_S) + 1)
-        """The last one has no bound."""
+        """The last bucket is unbounded."""
         self.sum_s = 0.0
 
     def observe(self, duration_s: float) -> None:
-        """Counts one duration."""
+        """Record one duration."""
         self.counts[bisect_left(self.BOUNDS_S, duration_s)] += 1
         self.sum_s += duration_s
 
     def observe_since(self, all_started_s: Sequence[float]) -> None:
-        """Counts what ends now; quick for one, and for many that began together.
+        """Record operations that finish now, given their monotonic start times.
 
-        all_started_s: by the monotonic clock.
+        Optimized for a single operation, and for batches that share a start time.
         """
         now_s = time.monotonic()
         if len(all_started_s) == 1:
@@ -55,27 +58,37 @@ class Histogram:
 
 
 class MethodCounts:
-    """How the calls of one method ended, by gRPC's names of codes, and how long they took."""
+    """Status codes and latencies of one gRPC method. At debug level, also logs each call."""
 
-    __slots__ = ("codes", "durations")
+    __slots__ = ("codes", "durations", "method")
 
-    def __init__(self) -> None:
+    def __init__(self, method: str = "") -> None:
+        self.method = method
         self.codes = {"OK": 0, "INTERNAL": 0}
         self.durations = Histogram()
 
     def end(self, code: str, started_s: float) -> None:
-        """Counts a call that arrived at this time of the monotonic clock."""
+        """Record a completed call, given its monotonic start time."""
         self.codes[code] = self.codes.get(code, 0) + 1
         self.durations.observe(time.monotonic() - started_s)
+        if _log.is_debug_enabled:
+            self._log_call(code, started_s)
 
     def end_all(self, all_started_s: Sequence[float]) -> None:
-        """Counts calls that succeeded, by when they arrived."""
+        """Record a batch of successful calls, given their monotonic start times."""
         self.codes["OK"] += len(all_started_s)
         self.durations.observe_since(all_started_s)
+        if _log.is_debug_enabled:
+            for started_s in all_started_s:
+                self._log_call("OK", started_s)
+
+    def _log_call(self, code: str, started_s: float) -> None:
+        duration_ms = round(1000 * (time.monotonic() - started_s), 3)
+        _log.debug("Call completed", method=self.method, code=code, duration_ms=duration_ms)
 
 
 class Counts:
-    """What a node has done since its start."""
+    """All counters of a node, since it started."""
 
     def __init__(self) -> None:
         self.commits = {COMMITTED: 0, **{outcome_of(reason): 0 for reason in _LIKELY}}
@@ -89,34 +102,35 @@ class Counts:
         """By the name of the quota."""
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
-        """By the monotonic clock."""
+        """Monotonic time of the last successful consistency check."""
 
     def of_method(self, path: str) -> MethodCounts:
-        """What counts the calls of this method, /package.Service/Name."""
-        return self.methods.setdefault(path.rpartition(".")[2], MethodCounts())
+        """Return the counters of the method /package.Service/Name."""
+        method = path.rpartition(".")[2]
+        return self.methods.setdefault(method, MethodCounts(method))
 
     def refuse_by_quota(self, name: str) -> None:
-        """Counts a call that was refused by this quota of a role."""
+        """Count a call rejected by the named quota."""
         self.quota_refusals[name] += 1
 
     def confirm_history(self) -> None:
-        """Notes that a majority has the same history now."""
+        """Record that a quorum has just confirmed this node's history."""
         self.history_confirmed_s = time.monotonic()
 
     def end_commits(self, all_started_s: Sequence[float], errors: Sequence[Exception]) -> None:
-        """Counts commits that ended, by when they were proposed, and the errors of some."""
+        """Count completed commits, given their proposal times and the errors among them."""
         self.commit_durations.observe_since(all_started_s)
         self.commits[COMMITTED] += len(all_started_s) - len(errors)
         for error in errors:
             self.refuse_commit(error)
 
     def refuse_commit(self, error: Exception) -> None:
-        """Counts a commit that ended with a `RequestError` or another error."""
+        """Count a failed commit."""
         reason = error.reason if isinstance(error, RequestError) else Reason.INTERNAL
         name = outcome_of(reason)
         self.commits[name] = self.commits.get(name, 0) + 1
 
 
 def outcome_of(reason: Reason) -> str:
-    """The name of a refusal among the outcomes."""
+    """The `outcome` label for an error reason."""
     return reason.name.lower()

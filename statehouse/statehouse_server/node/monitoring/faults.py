@@ -1,4 +1,4 @@
-"""Logs what somebody has to mend: disks without room, wrong clocks, settings without effect."""
+"""Logs problems that need an operator: full disks, clock skew and ineffective settings."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ if TYPE_CHECKING:
     from statehouse_cluster.interfaces import Status
     from statehouse_cluster.settings import ClusterSettings
 
-_AGAIN_S: Final = 3600.0
-"""A fault that lasts is logged once in this time."""
+_REPEAT_INTERVAL_S: Final = 3600.0
+"""A persistent problem is logged once per interval."""
 
 _log = Log("node")
 
 
 class FaultLog:
-    """What was logged of one node's faults, and when.
+    """Rate-limited warnings about a node's problems.
 
-    clocks_ahead_s: how far the clocks of others are ahead of this leader's.
+    Args:
+        clocks_ahead_s: Returns how far each member's clock is ahead of this leader's.
     """
 
     def __init__(
@@ -36,23 +37,24 @@ class FaultLog:
         self._logged_s: dict[str, float] = {}
 
     def note(self, status: Status) -> None:
-        """Logs the faults that this status shows, unless they were logged lately."""
+        """Log the problems in `status`, unless they were logged recently."""
         now_s = time.monotonic()
-        for fault, facts in self._faults(status):
-            if now_s >= self._logged_s.get(fault, -math.inf) + _AGAIN_S:
+        for fault, fields in self._faults(status):
+            if now_s >= self._logged_s.get(fault, -math.inf) + _REPEAT_INTERVAL_S:
                 self._logged_s[fault] = now_s
-                _log.warning(fault, **facts)
+                _log.warning(fault, **fields)
 
     def _faults(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
         known, actual = known_self(status), self._settings.client_address
         if known and (address := known.client_address) != actual:
-            yield "Clients are sent to another address", {"known": address, "actual": actual}
+            yield "Advertised client address is out of date", {"known": address, "actual": actual}
         if known and self._settings.peer_listen and not known.peer_address:
-            yield "This node takes no members: it was founded without a peer address", {}
+            yield "Cannot add members: this node was bootstrapped without a peer address", {}
         if not status.ready:
             return
-        if full := [one.member.name for one in status.members if one.voter and not one.has_room]:
-            yield f"Too little is free on the data disks of {', '.join(full)}", {}
+        voters = [peer for peer in status.members if peer.voter]
+        if full := [peer.member.name for peer in voters if not peer.has_room]:
+            yield f"Low disk space on {', '.join(full)}", {}
         clocks = self._clocks_ahead_s().items()
-        if far := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:
-            yield "Clocks differ from that of this node, which leads", far
+        if skewed := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:
+            yield "Clock skew between members and this leader", skewed

@@ -1,4 +1,4 @@
-"""Answers /livez, /readyz and /metrics for one node, from what it knows already."""
+"""Serves /livez, /readyz and /metrics from a node's in-memory state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from statehouse_server import status
 from statehouse_server.logs import Log
 from statehouse_server.node.monitoring import usage
 from statehouse_server.node.monitoring.http import Page
-from statehouse_server.node.monitoring.metrics import Facts, exposition
+from statehouse_server.node.monitoring.metrics import ScrapeData, exposition
 from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.supervisor import supervise
 
@@ -28,10 +28,11 @@ _log = Log("monitor")
 
 
 class Monitor:
-    """The pages of one node. No page waits for a disk, the raft thread or another node.
+    """A node's HTTP endpoints. None of them waits for a disk, the Raft thread or another node.
 
-    build: the release's version and commit.
-    now_us: microseconds since 1970 UTC.
+    Args:
+        build: The release's version and Git commit.
+        now_us: Returns Unix time in microseconds.
     """
 
     def __init__(
@@ -53,21 +54,21 @@ class Monitor:
         self._disk: DiskUsage | None = None
 
     async def start(self) -> None:
-        """Opens the port."""
+        """Start serving."""
         await self._http.start(
             {"/livez": _livez, "/readyz": self._readyz, "/metrics": self._metrics},
-            # Probes have no secrets.
+            # Probes reveal nothing confidential.
             open_to_all=("/livez", "/readyz"),
         )
         self._measuring = asyncio.create_task(supervise("disk usage", self._measure))
 
     def stop(self) -> None:
-        """Closes the port."""
+        """Stop serving."""
         self._measuring.cancel()
         self._http.stop()
 
     async def _measure(self) -> None:
-        """Measures the disk again and again; one that hangs delays only this."""
+        """Measure disk usage periodically. A hanging disk delays only this task."""
         while True:
             try:
                 self._disk = await call_in_thread(
@@ -75,7 +76,7 @@ class Monitor:
                 )
             except OSError as error:
                 self._disk = None
-                _log.warning("The disk's usage is unknown", error=error)
+                _log.warning("Cannot measure disk usage", error=error)
             await asyncio.sleep(DISK_INTERVAL_S)
 
     def _readyz(self) -> Page:
@@ -87,7 +88,7 @@ class Monitor:
 
     def _metrics(self) -> Page:
         version, git_sha = self._build
-        facts = Facts(
+        data = ScrapeData(
             status=self._node.status(),
             counts=self._node.counts,
             commits_in_flight=self._node.under_way.count,
@@ -98,9 +99,9 @@ class Monitor:
             process=usage.process_usage(self._start_time_s),
             disk=self._disk,
         )
-        return Page(HTTPStatus.OK, exposition(facts))
+        return Page(HTTPStatus.OK, exposition(data))
 
 
 def _livez() -> Page:
-    """A node that has failed ends by itself: one that answers must not be killed."""
+    """Always succeed: a failed node exits by itself, so one that responds must not be killed."""
     return Page(HTTPStatus.OK, "alive\n")

@@ -1,4 +1,4 @@
-"""Measures what a node takes of its machine."""
+"""Measures a node's resource usage."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import shutil
 import time
 from typing import TYPE_CHECKING, NamedTuple
+
+import psutil
 
 from statehouse_server import process
 
@@ -17,16 +19,16 @@ if TYPE_CHECKING:
 
 
 class ProcessUsage(NamedTuple):
-    """What is quick to ask."""
+    """Measurements that are cheap to take."""
 
     cpu_s: float
     memory_bytes: int
     start_time_s: float
-    """Since 1970 UTC."""
+    """Unix time."""
 
 
 class DiskUsage(NamedTuple):
-    """What may take long: a disk can hang, and directories can be large."""
+    """Measurements that may be slow: a disk can hang, and directories can be large."""
 
     free_bytes: int
     state_bytes: int
@@ -35,25 +37,25 @@ class DiskUsage(NamedTuple):
 
 
 def process_usage(start_time_s: float) -> ProcessUsage:
-    """The usage of this process now."""
+    """Measure this process."""
     return ProcessUsage(time.process_time(), process.memory_bytes(), start_time_s)
 
 
 def disk_usage(directory: DataDirectory) -> DiskUsage:
-    """Measures the data directory; may block for as long as the disk does."""
+    """Measure the data directory. Blocks for as long as the disk does."""
     return DiskUsage(
         free_bytes=shutil.disk_usage(directory.path).free,
         state_bytes=_size_bytes(directory.state),
         journal_bytes=_size_bytes(directory.journal),
-        open_files=len(os.listdir("/proc/self/fd")),
+        open_files=psutil.Process().num_fds(),
     )
 
 
-def _size_bytes(folder: Path) -> int:
+def _size_bytes(directory: Path) -> int:
     total = 0
-    for parent, _, names in os.walk(folder):
+    for parent, _, names in os.walk(directory):
         for name in names:
-            # Tables and segments come and go meanwhile.
+            # SST files and journal segments may be deleted concurrently.
             with contextlib.suppress(FileNotFoundError):
                 total += os.lstat(os.path.join(parent, name)).st_size
     return total

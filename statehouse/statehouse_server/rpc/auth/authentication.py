@@ -73,16 +73,16 @@ class Guard:
         clients: str,
         now_us: Callable[[], int],
         last_commit_ts: Callable[[], Awaitable[int]],
-        stale_without_leader_s: float = 0,
+        max_stale_read_time_s: float = 0,
         owner_of: OwnerOf | None = None,
     ) -> None:
         """clients: how they prove who they are, by CERTIFICATES or TOKENS.
 
         last_commit_ts: asks the leader for the last commit, or a later one.
-        stale_without_leader_s: how long stale reads go on without a leader; 0: for ever.
+        max_stale_read_time_s: how long stale reads go on without a leader; 0: for ever.
         owner_of: says whose a certificate is, if not by names of this product.
         """
-        self._stale_without_leader_s = stale_without_leader_s
+        self._max_stale_read_time_s = max_stale_read_time_s
         self.owners = Owners(owner_of)
         self.backend = backend
         self.now_us = now_us
@@ -127,7 +127,7 @@ class Guard:
 
     def require_recent_rules(self) -> None:
         """Refuses stale reads if a revocation may not have arrived here; raises RequestError."""
-        bound_s, silent_s = self._stale_without_leader_s, self.backend.leader_silent_s()
+        bound_s, silent_s = self._max_stale_read_time_s, self.backend.leader_silent_s()
         if 0 < bound_s < silent_s and self.rules().exist:
             since = "since its start" if silent_s == math.inf else f"for {silent_s:.0f} s"
             raise RequestError(
@@ -165,7 +165,7 @@ class Guard:
                 raise RequestError(
                     Reason.NOT_AUTHENTICATED,
                     "the certificate of this client names no user: it needs the URI "
-                    "statehouse://user/NAME, or what the setting `names` says",
+                    "statehouse://user/NAME, or what the setting `cert_name_patterns` says",
                 )
             caller = KnownCaller(self, context, user_of(owner, header_of(context, FOR_USER)))
             if not self._knows(caller.user):

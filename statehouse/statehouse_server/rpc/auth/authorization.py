@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from statehouse_server.core.query_results import CursorRow
     from statehouse_server.rpc.auth.authentication import Guard
     from statehouse_server.rpc.auth.identity import Context
-    from statehouse_server.rpc.auth.quotas import Excess
+    from statehouse_server.rpc.auth.quotas import QuotaExceeded
 
     Headers = tuple[tuple[str, str], ...] | None
     Merged = list[tuple[str, int]]
@@ -252,7 +252,7 @@ class KnownCaller(Caller):
         if rights is not None and rights.quota is not None:
             self._refuse(rights.budget.follow(rights.quota))
 
-    def _refuse(self, excess: Excess | None) -> None:
+    def _refuse(self, excess: QuotaExceeded | None) -> None:
         """Refuses what is beyond a quota, if anything is."""
         if excess is None:
             return

@@ -15,7 +15,7 @@ _SLACK_S: Final = 0.001
 """Added to the wait that a client is told, so that something is left when it returns."""
 
 
-class Excess(NamedTuple):
+class QuotaExceeded(NamedTuple):
     """Which quota is used up, and when something is left; 0: nobody can tell."""
 
     name: str
@@ -34,7 +34,7 @@ class Budget:
         self._received = _Rate()
         self._sent = _Rate()
 
-    def commit(self, quota: Quota, size_bytes: int) -> Excess | None:
+    def commit(self, quota: Quota, size_bytes: int) -> QuotaExceeded | None:
         """Counts a transaction, unless there is nothing left for it."""
         now_s = time.monotonic()
         excess = self._commits.excess("commits_per_s", quota.commits_per_s, now_s)
@@ -44,7 +44,7 @@ class Budget:
             self._received.left -= size_bytes
         return excess
 
-    def read(self, quota: Quota) -> Excess | None:
+    def read(self, quota: Quota) -> QuotaExceeded | None:
         """Counts a call that is no commit, unless there is nothing left for it."""
         now_s = time.monotonic()
         excess = self._reads.excess("reads_per_s", quota.reads_per_s, now_s)
@@ -59,11 +59,11 @@ class Budget:
         excess = self._sent.excess("bytes_per_s", quota.bytes_per_s, time.monotonic())
         return 0.0 if excess is None else excess.wait_s
 
-    def follow(self, quota: Quota) -> Excess | None:
+    def follow(self, quota: Quota) -> QuotaExceeded | None:
         """Which quota is exceeded by the followers of the user, this one included."""
         if not 0 < quota.followers < self.followers:
             return None
-        return Excess("followers", quota.followers, self.followers)
+        return QuotaExceeded("followers", quota.followers, self.followers)
 
 
 class _Rate:
@@ -73,7 +73,7 @@ class _Rate:
         self.left = math.inf
         self._at_s = 0.0
 
-    def excess(self, name: str, a_second: int, now_s: float) -> Excess | None:
+    def excess(self, name: str, a_second: int, now_s: float) -> QuotaExceeded | None:
         if not a_second:
             self.left = math.inf
             return None
@@ -81,7 +81,7 @@ class _Rate:
         self._at_s = now_s
         if left > 0:
             return None
-        return Excess(name, a_second, math.ceil(a_second - left), _SLACK_S - left / a_second)
+        return QuotaExceeded(name, a_second, math.ceil(a_second - left), _SLACK_S - left / a_second)
 
 
 def lowest(quotas: Iterable[Quota]) -> Quota | None:

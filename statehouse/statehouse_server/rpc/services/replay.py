@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from statehouse_server.rpc.auth.authorization import Caller
     from statehouse_server.rpc.backend import StateView
     from statehouse_server.rpc.services.reads import Reads
-    from statehouse_server.rpc.services.watch import Followers
+    from statehouse_server.rpc.services.watch import WatchHub
 
 _MARK_INTERVAL_S = 0.25
 """How often a client hears of progress, at most, while the search finds nothing."""
@@ -35,7 +35,7 @@ _COUNTED_AT_ONCE = 256
 class Replays:
     """The replays of one node."""
 
-    def __init__(self, reads: Reads, followers: Followers) -> None:
+    def __init__(self, reads: Reads, followers: WatchHub) -> None:
         self._reads = reads
         self._followers = followers
 

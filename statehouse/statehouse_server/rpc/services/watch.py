@@ -50,7 +50,7 @@ _TOUCHED_COMMITS_MAX: Final = 64
 """Up to this many new commits, only the feeds whose agents they write to are read."""
 
 
-class Followers:
+class WatchHub:
     """The followers of one node."""
 
     def __init__(self, backend: Backend, pacer: Pacer) -> None:

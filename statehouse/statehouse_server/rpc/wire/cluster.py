@@ -9,7 +9,7 @@ from statehouse_proto.v2 import cluster_pb2
 from statehouse_server.core.codec import STORE_FORMAT
 
 if TYPE_CHECKING:
-    from statehouse_server.status import AddStep, CopyPart, MemberFacts, NodeStatus
+    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
 
 
 _ROLES = {
@@ -59,7 +59,7 @@ def status_to_wire(status: NodeStatus, version: str, git_sha: str) -> cluster_pb
     )
 
 
-def member_to_wire(member: MemberFacts) -> cluster_pb2.Member:
+def member_to_wire(member: MemberStatus) -> cluster_pb2.Member:
     return cluster_pb2.Member(
         name=member.name,
         node_uuid=member.node_uuid,

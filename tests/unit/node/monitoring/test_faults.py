@@ -24,7 +24,7 @@ def logged(tmp_path, caplog):
                         await asyncio.sleep(0)
 
         run(scenario)
-        return [(record.message, record.facts) for record in caplog.records]
+        return [(record.message, record.fields) for record in caplog.records]
 
     return logged
 
@@ -34,7 +34,7 @@ def test_a_node_that_listens_elsewhere_than_its_cluster_says_is_told_so(logged):
         served.consensus.me = replace(served.consensus.me, client_address="127.0.0.1:9")
 
     ((message, facts),) = logged(move)
-    assert (message, facts["known"]) == ("Clients are sent to another address", "127.0.0.1:9")
+    assert (message, facts["known"]) == ("Advertised client address is out of date", "127.0.0.1:9")
 
 
 def test_who_gives_peers_to_a_node_that_takes_none_is_told_so(logged):
@@ -44,7 +44,7 @@ def test_who_gives_peers_to_a_node_that_takes_none_is_told_so(logged):
         served.consensus.me = replace(served.consensus.me, peer_address="")
 
     ((message, _),) = logged(give_peers)
-    assert "takes no members" in message
+    assert "Cannot add members" in message
 
 
 def test_a_leader_names_full_disks_and_wrong_clocks(logged):
@@ -53,5 +53,5 @@ def test_a_leader_names_full_disks_and_wrong_clocks(logged):
         served.consensus.clocks_ahead = {"n2": -3600.0, "n3": 0.1}
 
     disks, clocks = logged(spoil)
-    assert disks[0] == "Too little is free on the data disks of n1"
+    assert disks[0] == "Low disk space on n1"
     assert clocks[1] == {"n2": "-3600 s"}

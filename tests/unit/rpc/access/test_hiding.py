@@ -17,7 +17,7 @@ from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
-from statehouse_server.rpc.services.watch import Followers
+from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
@@ -126,7 +126,7 @@ def test_nobody_learns_of_an_agent_by_saying_that_it_was_merged(tmp_path):
 def test_a_follower_who_may_no_longer_read_all_sees_no_reads_of_others(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
-            followers = Followers(node.node, reads.pacer)
+            followers = WatchHub(node.node, reads.pacer)
             serve = asyncio.create_task(followers.run())
             clerk = Clerk()
             clerk.sees_all = True

@@ -56,13 +56,13 @@ def test_an_event_is_encoded_once_for_all_its_followers(tmp_path, monkeypatch):
 
 
 def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monkeypatch):
-    read, read_feed = [], watch.Followers._read_feed
+    read, read_feed = [], watch.WatchHub._read_feed
 
     async def noted(self, feed, view):
         read.append(feed.scope.agent_id)
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(watch.Followers, "_read_feed", noted)
+    monkeypatch.setattr(watch.WatchHub, "_read_feed", noted)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -149,7 +149,7 @@ def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             pacer = Pacer(lambda: False, Outbox(print))
-            served = watch.Followers(node.node, pacer)
+            served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
             for number in range(1, 4):
                 await node.commit(("a", "k", str(number)))
@@ -173,7 +173,7 @@ def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
 def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_them(
     tmp_path, monkeypatch
 ):
-    read_feed, follow, followed = watch.Followers._read_feed, watch.Followers.follow, []
+    read_feed, follow, followed = watch.WatchHub._read_feed, watch.WatchHub.follow, []
 
     def noted(self, scope, *arguments, **more):
         followed.append(scope.agent_id)
@@ -184,8 +184,8 @@ def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_the
             raise RequestError(Reason.NOT_READY, "values of this agent are being erased")
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(watch.Followers, "follow", noted)
-    monkeypatch.setattr(watch.Followers, "_read_feed", failing)
+    monkeypatch.setattr(watch.WatchHub, "follow", noted)
+    monkeypatch.setattr(watch.WatchHub, "_read_feed", failing)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -219,7 +219,7 @@ def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp
         async with serving(tmp_path / str(size_bytes)) as node:
             # Between two looks at this clock a millisecond has passed.
             pacer = Pacer(lambda: True, Outbox(print), processor_s=lambda: next(calls) / 1000)
-            served = watch.Followers(node.node, pacer)
+            served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
             monkeypatch.setattr(asyncio, "sleep", noted)
             async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
@@ -242,7 +242,7 @@ def test_followers_get_nothing_more_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             outbox = Outbox(print)
-            served = watch.Followers(node.node, Pacer(lambda: False, outbox))
+            served = watch.WatchHub(node.node, Pacer(lambda: False, outbox))
             running = asyncio.create_task(served.run())
             async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
                 outbox.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
