@@ -132,7 +132,7 @@ def credentials_with(config: ClientConfig, token: str) -> str:
     """A file of credentials for the same cluster; InvalidRequestError if it does not encrypt."""
     if config.credentials is None:
         raise InvalidRequestError(
-            "this cluster does not encrypt, so nobody can send it a token: start it with --certs-dir"
+            "cannot send a token to a cluster without TLS: start its nodes with --certs-dir"
         )
     ca = config.credentials.ca.strip()
     return f'url = "{",".join(config.endpoints)}"\ntoken = "{token}"\nca = """\n{ca}\n"""\n'

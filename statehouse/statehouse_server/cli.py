@@ -113,7 +113,7 @@ def secured(settings: config.NodeConfig) -> config.NodeConfig:
     """
     if not settings.secures_itself:
         return settings
-    directory = settings.data_dir / force_new_cluster.OWN_AUTHORITY
+    directory = settings.data_dir / force_new_cluster.OWN_CA_DIRECTORY
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
     hosts = [address.host]
     if address.is_wildcard():

@@ -6,7 +6,7 @@ Exit codes:
     2: Usage error.
     70: Stopped after a fatal error, because its data can no longer be trusted.
     75: Startup failed, but a retry may succeed: the port or data directory is in use, the disk is
-        full, the host does not have the address yet, or the certificate is expired or not yet valid.
+        full, the host lacks the address, or the certificate is expired or not yet valid.
 
 For 1 and 75, the reason is printed to stderr on one line.
 """
@@ -296,7 +296,7 @@ async def _bind_http(
 async def _stop(node: Node, server: RpcServer) -> None:
     await node.drain()
     await server.refresh_health()
-    await node.hand_over(_LEADER_TRANSFER_S)
+    await node.shutdown(_LEADER_TRANSFER_S)
     await server.stop(_CALLS_GRACE_S)
 
 

@@ -154,7 +154,7 @@ def test_deleting_a_run_leaves_what_later_ones_are_made_of(saver):
 
 def test_what_rules_of_retention_trim_is_only_the_past(tmp_path, monkeypatch):
     """As after a while, with a rule that keeps the last version of each key."""
-    for name, value in (("_LOOK_S", 0.01), ("_REST_AFTER_JUMP_S", 0.0)):
+    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
         monkeypatch.setattr(retention, name, value)
     ahead_us = 0
 

@@ -124,6 +124,9 @@ class FakeConsensus:
         self.follow(self.other)
         return self.other
 
+    def erase_log(self, index):
+        self._status = dataclasses.replace(self._status, log_first_index=index + 1)
+
     # -- Called by tests
 
     def lead(self):

@@ -94,7 +94,7 @@ class SecureCluster:
             response = self.call_once(*arguments, **fields)
             if (
                 not isinstance(response, grpc.RpcError)
-                or "may not know yet" not in response.details()
+                or "may not know this user yet" not in response.details()
             ):
                 break
         return response

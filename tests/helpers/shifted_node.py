@@ -18,7 +18,7 @@ import runpy, sys, time
 offset_ns, real_time_ns = int(sys.argv.pop(1)) * 10**9, time.time_ns
 time.time_ns = lambda: real_time_ns() + offset_ns
 from statehouse_server.node import retention
-retention._LOOK_S = 0.05
+retention._POLL_S = 0.05
 runpy.run_module("statehouse_server", run_name="__main__")
 """
 

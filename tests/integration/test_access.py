@@ -253,7 +253,7 @@ def test_quota_throttles_only_its_user(secure):
                     except OverloadedError as error:
                         return str(error)
 
-            assert "end another one first" in eventually(rejected_watcher)
+            assert "close a watch first" in eventually(rejected_watcher)
         # If the quota applied to the admin, each of these would wait half a second.
         assert min(commit_latencies_s(admin, 9)[4:]) < 0.3
         assert admin.auth.describe().roles[-1].quota == Quota(commits_per_s=2, watchers=1)
@@ -297,7 +297,7 @@ def test_all_authentication_failures_look_the_same(secure):
     }
     ((code, text),) = errors
     assert code is grpc.StatusCode.UNAUTHENTICATED
-    assert "this token does not count" in text
+    assert "token is invalid, expired or revoked" in text
 
 
 @pytest.mark.parametrize("name", ["Commit", "Scan"])

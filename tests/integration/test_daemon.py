@@ -165,7 +165,7 @@ def test_health_probes_and_prometheus_metrics(tmp_path):
 
         assert page("livez") == "alive\n"
         assert page("readyz") == "ready\n"
-        assert 'statehouse_commits_total{outcome="committed"} 1\n' in page("metrics")
+        assert 'statehouse_commits_total{outcome="committed"} 1.0\n' in page("metrics")
         # This metric comes from the consensus layer.
         assert re.search(r"statehouse_journal_sync_duration_seconds_count [1-9]", page("metrics"))
         assert node.stop() == 0

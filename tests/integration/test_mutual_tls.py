@@ -38,7 +38,7 @@ def test_permissions_are_enforced_once_the_first_user_exists(secure):
         with pytest.raises(InvalidRequestError, match="user set ada --role admin"):
             ada.auth.set_user("bob", ["admin"])
         admin.auth.set_user("admin", ["admin"])
-        with pytest.raises(PermissionDeniedError, match="ada is no user of the cluster"):
+        with pytest.raises(PermissionDeniedError, match="ada is not a user of the cluster"):
             ada.get("scout", "k")
         admin.auth.set_user("bob", ["reader"])
         assert bob.get("scout", "k") == {"n": 1}
@@ -55,7 +55,7 @@ def test_only_nodes_may_act_on_behalf_of_a_user(secure):
         header = ("statehouse-user", "admin")
         error = secure.call(node, STATE_SERVICE, "Get", header, user="bob", **KEY)
         assert error.code() is grpc.StatusCode.UNAUTHENTICATED
-        assert "bob is no node" in error.details()
+        assert "bob is not a node" in error.details()
         # A follower forwards the call to the leader on behalf of the user.
         assert secure.call(node, V1_SERVICE, "GetState", user="bob", **KEY).value["n"] == 1
         error = secure.call(node, V1_SERVICE, "GetState", user="eve", **KEY)
@@ -112,7 +112,7 @@ def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch
             assert ada.get("scout", "k") == 1
             with pytest.raises(TransactionError, match="ada may not write"):
                 ada.put("scout", "k", 2)
-            with pytest.raises(NotAuthenticatedError, match="names no user"):
+            with pytest.raises(NotAuthenticatedError, match="does not identify a user"):
                 eve.get("scout", "k")
             valid_from = datetime.now(UTC)
             admin.auth.revoke_certificates_before("user/ada", valid_from)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from statehouse_cluster.network.certificates import handshake_in_memory
 from statehouse_server import cli, config
 from statehouse_server.core.codec import Head
+from statehouse_server.recovery.force_new_cluster import NewCluster
 
 from statehouse import config as sdk_config
 
@@ -15,7 +16,7 @@ def test_who_makes_a_cluster_that_cannot_grow_learns_it_at_once(tmp_path):
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config
-        assert told in cli._described(settings, "new", Head())
+        assert told in cli._described(settings, NewCluster("new", Head(), 1))
 
 
 def test_a_node_that_secures_itself_has_all_that_init_makes(tmp_path):

@@ -80,7 +80,7 @@ def test_who_waits_for_a_port_can_be_stopped():
 @pytest.mark.parametrize("option", ["--config=node.toml", "--name=n2", "--print-config"])
 def test_no_option_before_a_command_is_ignored(option):
     refused = CliRunner().invoke(daemon.main, [option, "recover", "--from", "."])
-    assert (refused.exit_code, "the options of recover stand after it" in refused.output) == (
+    assert (refused.exit_code, "options must come after the command recover" in refused.output) == (
         2,
         True,
     )

@@ -166,7 +166,7 @@ class LocalCluster:
             raise ClusterError(f"{node.name} is already running")
         self.folder.mkdir(parents=True, exist_ok=True)
         self._layout.write_text(json.dumps({"nodes": self.size, "base_port": self.base_port}))
-        parent_option = ["--end-with", str(os.getpid())] if self._temporary else []
+        parent_option = ["--parent-pid", str(os.getpid())] if self._temporary else []
         if number > self.size:
             return node.start(["--join", *parent_option])
         members = [self.node(other) for other in range(1, self.size + 1)]

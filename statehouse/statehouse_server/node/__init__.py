@@ -1,1 +1,1 @@
-"""One running node: its state and its consensus, wired."""
+"""A running node: the state store, consensus and background workers."""

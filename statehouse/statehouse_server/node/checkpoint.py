@@ -1,9 +1,9 @@
-"""Copies the applied state of a running node, file by file.
+"""Streams a RocksDB checkpoint of a running node, for backups.
 
-The copy is a checkpoint: mostly links to tables of the database, which never change. Nobody waits
-for it, and it costs no room but that of tables which the database drops meanwhile. So it also
-works on a full node, where reclaiming.py aborts it before those tables use up the reserve.
-An erasure waits for the copies that may hold its values, and aborts only those that have stalled.
+A checkpoint is mostly hard links to immutable SST files. It blocks no writes, and uses disk space
+only for files that the database deletes in the meantime. It therefore works on a full node too,
+where reclaiming.py aborts it before those files exhaust the reserve. An erasure waits for
+checkpoints that may hold its values, and aborts only those that have stalled.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _PREFIX: Final = "copy-"
 _QUIET_S: Final = 0.5
 _STALLED_S: Final = 60.0
 _FINGERPRINTED_BYTES: Final = 16 * 1024
-"""The end of a table holds its properties, among them who made it and its number there."""
+"""An SST file ends with its properties, which identify its database and file number."""
 _TABLE: Final = ".sst"
 _READ_BY_ROCKSDB: Final = (_TABLE, ".log", "CURRENT", "MANIFEST", "OPTIONS")
 
@@ -49,38 +49,38 @@ _active_at_s: dict[Path, float] = {}
 async def copy_state(
     store: StateStore, settings: ClusterSettings, known: Collection[bytes]
 ) -> AsyncGenerator[CopyPart, None]:
-    """Yields None while the copy is made, then what it is, then the bytes of its files in order.
+    """Yield None until the checkpoint is ready, then its manifest, then its files' bytes.
 
-    known: the fingerprints of files to leave out.
+    Files whose fingerprint is in `known` are skipped.
     """
     directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
     _active_at_s[directory] = time.monotonic()
-    making = asyncio.ensure_future(call_in_thread(lambda: _make(store, directory), "copy"))
+    creating = asyncio.ensure_future(call_in_thread(lambda: _create(store, directory), "copy"))
     try:
-        while not (await asyncio.wait((making,), timeout=_QUIET_S))[0]:
+        while not (await asyncio.wait((creating,), timeout=_QUIET_S))[0]:
             _active_at_s[directory] = time.monotonic()
             yield None
         try:
-            copy = making.result()
+            copy = creating.result()
         except NotEnoughSpaceError as error:
-            text = f"{settings.name} cannot make a copy: {error}, or ask another node"
+            text = f"{settings.name} cannot create a checkpoint: {error}, or use another node"
             raise RequestError(Reason.STORAGE_FULL, text) from None
         yield copy
         for file in copy.files:
             if file.fingerprint in known:
                 continue
-            pieces = _pieces(directory / file.name, file.size_bytes)
-            while piece := await asyncio.to_thread(next, pieces, b""):
+            chunks = _chunks(directory / file.name, file.size_bytes)
+            while chunk := await asyncio.to_thread(next, chunks, b""):
                 _active_at_s[directory] = time.monotonic()
-                yield piece
+                yield chunk
     finally:
         del _active_at_s[directory]
-        # A thread that still makes the copy cannot be stopped.
-        making.add_done_callback(lambda _: _remove(directory))
+        # The thread may still be creating the checkpoint, and cannot be interrupted.
+        creating.add_done_callback(lambda _: _remove(directory))
 
 
 def list_copies(settings: ClusterSettings) -> set[Path]:
-    """The copies of the database for backups and Raft snapshots, under their final names."""
+    """List the checkpoints for backups and Raft snapshots, under their final names."""
     parents = settings.directory.outgoing, settings.directory.incoming
     return {
         parent / path.name.partition(".")[0]
@@ -91,28 +91,28 @@ def list_copies(settings: ClusterSettings) -> set[Path]:
 
 
 def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
-    """Aborts the backups among these copies, except those that are still being made."""
+    """Abort the backups among these checkpoints, except those still being created."""
     for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
         if directory in copies:
             _remove_tree(directory)
 
 
 def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
-    """Aborts the backups among these copies that nobody has read for a while."""
+    """Abort the backups among these checkpoints that have not been read recently."""
     since_s = time.monotonic() - _STALLED_S
     remove_copies(settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s])
 
 
 def remove_copies_that_use_space(settings: ClusterSettings) -> None:
-    """Aborts the backups that keep tables which the database has dropped."""
+    """Abort the backups that pin SST files the database has deleted."""
     for directory in list_copies(settings):
         with suppress(FileNotFoundError):  # It has ended meanwhile.
             if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_TABLE}")):
                 remove_copies(settings, [directory])
 
 
-def _make(store: StateStore, directory: Path) -> StateCopy:
-    # Under another name, so that nothing removes it while RocksDB writes there.
+def _create(store: StateStore, directory: Path) -> StateCopy:
+    # Use a temporary name, so that it is not removed while RocksDB writes to it.
     unfinished = directory.with_suffix(".new")
     try:
         copy = _describe(unfinished, store.copy(unfinished))
@@ -126,7 +126,7 @@ def _make(store: StateStore, directory: Path) -> StateCopy:
 def _describe(directory: Path, head: Head) -> StateCopy:
     files = [
         StateFile(path.name, path.stat().st_size, _fingerprint(path))
-        # The tables first: a caller whose copy is broken off keeps those that it has whole.
+        # SST files first: an interrupted client can keep those it received in full.
         for path in sorted(directory.iterdir(), key=lambda path: (path.suffix != _TABLE, path))
         if path.name.startswith(_READ_BY_ROCKSDB) or path.name.endswith(_READ_BY_ROCKSDB)
     ]
@@ -143,27 +143,27 @@ def _fingerprint(path: Path) -> bytes:
         return sha256(file.read()).digest()
 
 
-def _pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
+def _chunks(path: Path, size_bytes: int) -> Iterator[bytes]:
     for offset in range(0, size_bytes, limits.CHUNK_BYTES_MAX):
-        piece_bytes = min(size_bytes - offset, limits.CHUNK_BYTES_MAX)
+        chunk_bytes = min(size_bytes - offset, limits.CHUNK_BYTES_MAX)
         try:
             # Not kept open: a stalled client would keep a removed file on the disk.
             with path.open("rb") as file:
                 file.seek(offset)
-                piece = file.read(piece_bytes)
+                chunk = file.read(chunk_bytes)
         except FileNotFoundError:
             raise RequestError(
                 Reason.NOT_READY,
-                "the copy was aborted, because it had stalled while an erasure waited for it, or "
-                "the node's disk was about to fill up; copy the state again",
+                "the backup was aborted, because it stalled while an erasure was waiting for it, "
+                "or the node's disk was nearly full; start it again",
             ) from None
-        if len(piece) < piece_bytes:
+        if len(chunk) < chunk_bytes:
             raise OSError(f"{path} ends before byte {size_bytes}")
-        yield piece
+        yield chunk
 
 
 def _remove(directory: Path) -> None:
-    # Freed blocks of gigabytes take the disk a while.
+    # Deleting gigabytes can be slow.
     asyncio.get_running_loop().run_in_executor(None, _remove_tree, directory)
 
 
@@ -176,4 +176,4 @@ def _remove_tree(directory: Path) -> None:
     except FileNotFoundError:
         pass
     except OSError as error:
-        _log.warning("A copy for a backup was not removed", directory=str(directory), error=error)
+        _log.warning("Cannot remove a backup checkpoint", directory=str(directory), error=error)

@@ -1,4 +1,4 @@
-"""Opens a node's files, and says when disks are too full for writes."""
+"""Opens a node's files, and decides when disks are too full for writes."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
     from statehouse_server.core.model import Operation, Submission
 
-_FORGETTING: Final = (system_records.ERASED, system_records.REMOVED)
+_ERASURE_KEYS: Final = (system_records.ERASED, system_records.REMOVED)
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _RENEW: Final = Action.RENEW.value
 
 
 class _TimedFiles(RealFiles):
-    """The disk, which counts how long syncs of the log take."""
+    """File operations that record the fsync latency of the log."""
 
     def __init__(self) -> None:
         self.sync_durations = Histogram()
@@ -47,10 +47,13 @@ class _TimedFiles(RealFiles):
 class NodeFiles:
     """The open files of one node: its locked directory and its state store.
 
-    directory: the data directory; None: a temporary one, removed by `close`.
-    now_us: UTC microseconds, used to stamp commits while this node leads.
-    reserve_bytes: the disk space to keep free; 0: the default for this disk.
-    Raises IdentityError, StoreOpenError or OSError.
+    Args:
+        directory: The data directory. None uses a temporary one, which `close` removes.
+        now_us: Returns UTC microseconds, for commit timestamps.
+        reserve_bytes: Disk space to keep free. 0 selects the default for this disk.
+
+    Raises:
+        IdentityError, StoreOpenError, OSError: The directory cannot be opened.
     """
 
     def __init__(
@@ -61,14 +64,14 @@ class NodeFiles:
         now_us: Callable[[], int],
         reserve_bytes: int = 0,
     ) -> None:
-        self._home: TemporaryDirectory | None = None
+        self._temporary: TemporaryDirectory | None = None
         if directory is None:
-            self._home = TemporaryDirectory()
-            directory = self._home.path / "node"
+            self._temporary = TemporaryDirectory()
+            directory = self._temporary.path / "node"
         files = _TimedFiles()
         self.journal_syncs = files.sync_durations
         self.directory = DataDirectory.open(directory, files)
-        _close_to_others(directory)
+        _restrict_permissions(directory)
         try:
             self.directory.identify(name)
             self.reserve_bytes = reserve_bytes or reserve_bytes_of(directory)
@@ -86,12 +89,12 @@ class NodeFiles:
 
     def _release(self) -> None:
         self.directory.close()
-        if self._home is not None:
-            self._home.remove()
+        if self._temporary is not None:
+            self._temporary.remove()
 
 
-def _close_to_others(directory: Path) -> None:
-    """Protects files that an earlier version created readable for every user."""
+def _restrict_permissions(directory: Path) -> None:
+    """Remove access for other users, which earlier versions allowed."""
     mode = directory.stat().st_mode
     if mode & 0o007:
         # A volume may belong to another user; the files this version creates are private anyway.
@@ -102,7 +105,7 @@ def _close_to_others(directory: Path) -> None:
 def reserve_bytes_of(directory: Path) -> int:
     """The default reserve: 2 % of the disk of `directory`, at least 512 MiB and at most 4 GiB.
 
-    A node needs room long after its last commit: RocksDB writes out its log and compacts.
+    A node needs space long after its last commit, for RocksDB's flushes and compactions.
     """
     disk = os.statvfs(directory)
     share = disk.f_blocks * disk.f_frsize // 50
@@ -113,55 +116,54 @@ class DiskPressure(NamedTuple):
     """Why this leader must not take writes now."""
 
     names: tuple[str, ...]
-    """The voters with less free on their disks than their reserve."""
+    """The voters whose free disk space is below their reserve."""
     successor: str
-    """A member with room, if writes can go on when it leads; else empty."""
+    """A member that could accept writes as leader, or an empty string."""
 
-    def refusal(self) -> RequestError:
-        """The answer to a write."""
-        where = f"too little is free on the data disks of {', '.join(self.names)}"
+    def error(self) -> RequestError:
+        """The error to reject a write with."""
+        where = f"low disk space on {', '.join(self.names)}"
         if self.successor:
             return RequestError(
-                Reason.NO_LEADER, f"{where}; {self.successor} is asked to lead instead: try again"
+                Reason.NO_LEADER, f"{where}; transferring leadership to {self.successor}: try again"
             )
         return RequestError(
             Reason.STORAGE_FULL,
-            f"writes are refused, reads go on: {where}; free space there (disk_reserve_mib tells "
-            "how much)",
+            f"writes are rejected, reads continue: {where}; free up space (see disk_reserve_mib)",
         )
 
 
-def shortage_of(status: Status) -> DiskPressure | None:
-    """Returns None while the leader and a majority have room."""
+def disk_pressure(status: Status) -> DiskPressure | None:
+    """Return None while the leader and a quorum have enough disk space."""
     voters = [member for member in status.members if member.voter]
-    roomy = [member for member in voters if member.has_room]
-    if len(roomy) == len(voters):
+    with_space = [member for member in voters if member.has_room]
+    if len(with_space) == len(voters):
         return None
     names = tuple([member.member.name for member in voters if not member.has_room])
-    has_majority = len(roomy) > len(voters) // 2
-    if has_majority and status.name not in names:
+    has_quorum = len(with_space) > len(voters) // 2
+    if has_quorum and status.name not in names:
         return None
-    able = [member for member in roomy if member.connected and has_majority]
-    successor = max(able, key=lambda member: member.match_index, default=None)
+    candidates = [member for member in with_space if member.connected and has_quorum]
+    successor = max(candidates, key=lambda member: member.match_index, default=None)
     return DiskPressure(names, "" if successor is None else successor.member.name)
 
 
 def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
-    """Whether a commit must pass when there is little space: it frees some, or renews a lease."""
+    """Whether a commit is allowed under disk pressure: it frees space, or renews a lease."""
     if not submission.transaction:
         return True
     operations = codec.decode_transaction(submission.transaction).operations
-    if any(one.action == _RENEW for one in operations):
-        # It replaces a small row, so renewals alone never use up a reserve. Others may, and a node
-        # that writes to the last byte ends.
+    if any(operation.action == _RENEW for operation in operations):
+        # A renewal replaces a small row, so it cannot exhaust the reserve. Other processes can,
+        # though, and a node that fills its disk completely stops.
         free_bytes = shutil.disk_usage(settings.directory.path).free
         return free_bytes >= settings.bounds.disk_reserve_bytes // 2
     return all(map(_frees_space, operations))
 
 
 def _frees_space(operation: Operation) -> bool:
-    """Rules, erasures and removals; and deleting a label or a cursor, which holds up retention."""
-    if operation.agent_id == system_records.RULES or operation.key in _FORGETTING:
+    """True for rules, erasures, removals, and deleting a label or cursor that pins history."""
+    if operation.agent_id == system_records.RULES or operation.key in _ERASURE_KEYS:
         return True
     pins_history = operation.agent_id == system_records.CURSORS or operation.key.startswith(
         system_records.LABEL

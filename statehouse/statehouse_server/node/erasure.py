@@ -5,9 +5,8 @@ ranges that held the values, drops its snapshots, and truncates its journal. It 
 (`erased_through`) only once it has seen each of the old files disappear. Until then a restart
 repeats all of this.
 
-A long read keeps old files on the disk. So do a backup and a follower that catches up, unless they
-stall. That delays confirmations and nothing else: the steps run in a task of their own, and later
-erasures are compacted meanwhile.
+Long reads pin old files, as do backups and followers that are catching up, unless they stall. This
+only delays confirmation: the steps run in a separate task, and later erasures are still compacted.
 """
 
 from __future__ import annotations
@@ -40,8 +39,8 @@ if TYPE_CHECKING:
 
 _log = Log("erasure")
 
-_NOTHING: Final = Submission(0, 0, b"")
-"""A command without effect; its log entry does a step."""
+_NO_OP: Final = Submission(0, 0, b"")
+"""A no-op command. Applying its log entry advances an erasure by one step."""
 _PAUSE_S: Final = 0.2
 _RETRY_S: Final = 2.0
 _WARN_S: Final = 30.0
@@ -52,7 +51,7 @@ class _Unconfirmed(NamedTuple):
     """Erasures whose ranges are compacted, and what may still hold their values."""
 
     commit_ts: int
-    """Of the last one."""
+    """The commit_ts of the last of these erasures."""
     log_index: int
     database: Path
     files: set[Path]
@@ -60,8 +59,8 @@ class _Unconfirmed(NamedTuple):
     since_s: float
 
 
-class Erasing:
-    """Watches for erasures while `propose_steps` and `clear_disk` run."""
+class ErasureWorker:
+    """Processes erasures while `propose_steps` and `clear_disk` run."""
 
     def __init__(
         self,
@@ -76,7 +75,7 @@ class Erasing:
         self._consensus = consensus
         self._unconfirmed: deque[_Unconfirmed] = deque()
         """In commit order, all of the same database."""
-        self._forgotten_index = -1
+        self._truncate_index = -1
         """The journal is to be truncated through this entry."""
         self._stepped_index = -1
         """The `_forgotten_index` when the last successful step began."""
@@ -86,20 +85,20 @@ class Erasing:
         """Runs until cancelled."""
         while True:
             if not self._must_step():
-                # To be woken by each commit would cost every node a change of thread for it.
+                # Poll: waking on each commit would cost every node a thread switch per commit.
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            forgotten_index = self._forgotten_index
+            truncate_index = self._truncate_index
             try:
-                await self._node.commit(_NOTHING)
+                await self._node.commit(_NO_OP)
             except RequestError:
                 await asyncio.sleep(_PAUSE_S)
             else:
-                self._stepped_index = forgotten_index
+                self._stepped_index = truncate_index
 
     def _must_step(self) -> bool:
         # The journal can only start after an entry once a later one is applied.
-        needs_entry = self._stepped_index < self._forgotten_index
+        needs_entry = self._stepped_index < self._truncate_index
         return (self._store.head.erasures > 0 or needs_entry) and self._node.leads()
 
     async def clear_disk(self) -> None:
@@ -115,7 +114,7 @@ class Erasing:
             await asyncio.sleep(pause_s)
 
     def _advance(self) -> None:
-        """Does what is possible now. Blocks."""
+        """Make as much progress as is possible now. Blocks."""
         if self._unconfirmed and self._unconfirmed[0].database != self._store.database_path:
             # A snapshot has replaced the database, and may have brought the values back.
             self._unconfirmed.clear()
@@ -138,40 +137,40 @@ class Erasing:
         try:
             files = self._store.compact_erased(after)
         except NotEnoughSpaceError:
-            # They may take the space that is missing.
+            # Backup checkpoints may be using the space that is needed.
             remove_copies_that_use_space(self._settings)
-            if index > self._forgotten_index:
-                self._forget_log(index)
+            if index > self._truncate_index:
+                self._erase_log(index)
             raise
         copies = list_copies(self._settings)
-        self._forget_log(index)
+        self._erase_log(index)
         self._unconfirmed.append(
             _Unconfirmed(commit_ts, index, database, files, copies, time.monotonic())
         )
-        _log.info("Erased values are being cleared from this disk", commit_ts=commit_ts)
+        _log.info("Purging erased values from disk", commit_ts=commit_ts)
 
-    def _forget_log(self, index: int) -> None:
+    def _erase_log(self, index: int) -> None:
         """Starts to remove the journal through this entry, and the snapshots."""
         while True:
             # The raft thread may be busy with its disk.
             with contextlib.suppress(TimeoutError):
                 self._consensus.erase_log(index)
                 break
-        self._forgotten_index = index
+        self._truncate_index = index
 
     def _confirm(self, erasure: _Unconfirmed) -> bool:
-        """Records that the values are in no file, if that is so; returns whether it is."""
+        """Confirm the erasure if no file holds its values any more. Returns whether it did."""
         if holders := self._holders(erasure):
             if time.monotonic() >= erasure.since_s + _WARN_S:
                 self._warn(commit_ts=erasure.commit_ts, files=", ".join(holders[:8]))
             return False
         if not self._store.mark_erased(erasure.commit_ts, erasure.database):
             return False
-        _log.info("Erased values are gone from this disk", through=erasure.commit_ts)
+        _log.info("Erased values were purged from disk", through=erasure.commit_ts)
         return True
 
     def _holders(self, erasure: _Unconfirmed) -> list[str]:
-        """Names what may still hold the values, after another attempt to remove it."""
+        """List the files that may still hold the values, after trying to remove them."""
         remove_stalled_copies(self._settings, erasure.copies)
         paths = erasure.copies & list_copies(self._settings)
         paths |= self._store.still_on_disk(erasure.files)

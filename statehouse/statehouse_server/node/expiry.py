@@ -1,7 +1,7 @@
-"""Ends what is over while this node leads: values with a ttl, and leases that nobody renews.
+"""Expires values with a TTL, and leases that are not renewed. Runs only on the leader.
 
-A leader only proposes an end; `core/apply/timers.py` decides. So a clock that is wrong may keep
-something too long, and nobody loses a lease to it that was renewed.
+The leader only proposes expirations; `core/apply/timers.py` decides. A wrong clock can therefore
+delay an expiration, but can never expire a lease that was renewed.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ if TYPE_CHECKING:
     from statehouse_server.storage.views import StateView
 
 CLOCK_DIFFERENCE_S_MAX: Final = 5.0
-"""Values expire only while the leader's clock is as near as this to those of a majority."""
+"""Values expire only while the leader's clock is within this skew of a quorum's."""
 _EXCESS_S_MAX: Final = 3600.0
-_LOOK_S: Final = 0.5
-"""How often a leader looks for what has been added; nothing is over sooner than after a second."""
+_POLL_S: Final = 0.5
+"""How often the leader polls for new timers. The minimum TTL is one second."""
 _STALL_S: Final = 1.0
-"""After a pause of this length a node did not serve meanwhile: nobody could renew a lease."""
-_LOADED_AT_ONCE: Final = 256
+"""After a pause this long, assume that clients were unable to renew their leases."""
+_LOAD_BATCH: Final = 256
 _OUTDATED_MAX: Final = 1024
 
 
 class LeaseClock:
-    """Tells which leases are over, by the leader's monotonic clock. Pure."""
+    """Tracks lease deadlines on the leader's monotonic clock. No I/O."""
 
     def __init__(self) -> None:
         self._due: list[tuple[float, bytes, int]] = []
-        """A heap: when a lease ends, its key, and its last renewal when that was said."""
+        """A min-heap of (deadline, key, the renewal that set this deadline)."""
         self._held: dict[bytes, tuple[float, bytes, int]] = {}
-        """The entry of this heap that counts, by key."""
+        """The current heap entry of each key. Other entries are outdated."""
 
     def renew(self, key: bytes, lease: LeaseRow | None, now_s: float) -> None:
-        """Counts a lease from now on; None: it has ended."""
+        """Restart a lease's TTL from now, or forget the lease if it is None."""
         if lease is None:
             self._held.pop(key, None)
         else:
@@ -59,19 +59,19 @@ class LeaseClock:
 
     def _add(self, due_s: float, key: bytes, renewed_at: int) -> None:
         if key in self._held:
-            # Each renewal brings the key anew: one copy is enough.
+            # Each renewal carries its own copy of the key; keep only one.
             key = self._held[key][1]
         self._held[key] = due_s, key, renewed_at
         heapq.heappush(self._due, self._held[key])
         if len(self._due) > 2 * len(self._held) + _OUTDATED_MAX:
-            # A lease may last a day, and be renewed all the time.
+            # A lease may last a day and be renewed constantly, so drop outdated entries.
             self._due = list(self._held.values())
             heapq.heapify(self._due)
 
     def ended(self, view: StateView, now_s: float) -> list[Expiration]:
-        """Returns the leases that are over, at most as many as one command ends."""
-        endings: list[Expiration] = []
-        while self._due and self._due[0][0] <= now_s and len(endings) < limits.EXPIRATIONS_MAX:
+        """Return the expired leases, up to the limit for one command."""
+        expirations: list[Expiration] = []
+        while self._due and self._due[0][0] <= now_s and len(expirations) < limits.EXPIRATIONS_MAX:
             entry = heapq.heappop(self._due)
             _, key, renewed_at = entry
             if self._held.get(key) != entry:
@@ -79,71 +79,73 @@ class LeaseClock:
             del self._held[key]
             lease = view.timers.lease(key)
             if lease is not None and lease.renewed_at == renewed_at:
-                endings.append(Expiration(key, renewed_at))
-        for ending in endings:
-            # The command may not get through.
-            self._add(now_s + _STALL_S, ending.key, ending.number)
-        return endings
+                expirations.append(Expiration(key, renewed_at))
+        for expiration in expirations:
+            # Retry later, in case the proposal fails.
+            self._add(now_s + _STALL_S, expiration.key, expiration.number)
+        return expirations
 
     def rest_s(self, now_s: float) -> float:
-        """Returns the seconds until another lease may be over, and until the next look."""
-        return min(_LOOK_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _LOOK_S
+        """Return the seconds until the next deadline or the next poll, whichever is sooner."""
+        return min(_POLL_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _POLL_S
 
 
 def expired(view: StateView, now_us: int) -> list[Expiration]:
-    """Returns the values that are due by the wall clock, at most as many as one command ends."""
-    endings: list[Expiration] = []
-    for ending in view.timers.expiries():
-        if ending.number > now_us or len(endings) == limits.EXPIRATIONS_MAX:
+    """Return the values expired by the wall clock, up to the limit for one command."""
+    expirations: list[Expiration] = []
+    for expiration in view.timers.expiries():
+        if expiration.number > now_us or len(expirations) == limits.EXPIRATIONS_MAX:
             break
-        endings.append(ending)
-    return endings
+        expirations.append(expiration)
+    return expirations
 
 
 def excess_us(ahead_s: Collection[float]) -> int:
-    """How far a leader's clock is ahead of most others, if that is more than an hour; else 0.
+    """Return how far the leader's clock is ahead of the median, or 0 if at most an hour.
 
-    Time in the log never goes back: after a commit that is dated next month, all are, for a month.
-    ahead_s: how far the others' clocks are ahead of it.
+    Log time never goes backwards: one commit dated next month affects all commits for a month.
+    `ahead_s` is how far each other member's clock is ahead of the leader's.
     """
     clocks_s = sorted([0.0, *ahead_s])
-    middle_s = clocks_s[(len(clocks_s) - 1) // 2]
-    return int(-middle_s * 1e6) if middle_s < -_EXCESS_S_MAX else 0
+    median_s = clocks_s[(len(clocks_s) - 1) // 2]
+    return int(-median_s * 1e6) if median_s < -_EXCESS_S_MAX else 0
 
 
 def future_fault(name: str, ahead_s: float) -> str:
-    """Says what it means that the log's time is ahead of a leader's clock; or ""."""
+    """Describe the problem if log time is ahead of the leader's clock, or return ""."""
     if ahead_s <= CLOCK_DIFFERENCE_S_MAX:
         return ""
     return (
         f"the last commit is dated {timedelta(seconds=int(ahead_s))} later than the clock of "
-        f"{name}, since a clock was wrong: until then commits get that date, no history is "
-        "trimmed, and new values with a ttl expire late"
+        f"{name}, because a clock was wrong: until then, commits get that timestamp, no history is "
+        "trimmed, and new values with a TTL expire late"
     )
 
 
 def clock_fault(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) -> str:
-    """Says why values do not expire while this leader's clock is far from a majority's; or "".
+    """Describe the clock skew that stops values from expiring, or return "".
 
-    ahead_s: how far the others' clocks are ahead of it, as far as they were heard of.
+    `ahead_s` is how far each other member's clock is ahead of the leader's, where known.
     """
     others = [voter for voter in voters if voter != name]
-    far = [one for one in others if abs(ahead_s.get(one, 1e9)) > CLOCK_DIFFERENCE_S_MAX]
-    if 2 * (len(others) - len(far) + 1) > len(others) + 1:
+    skewed = [voter for voter in others if abs(ahead_s.get(voter, 1e9)) > CLOCK_DIFFERENCE_S_MAX]
+    if 2 * (len(others) - len(skewed) + 1) > len(others) + 1:
         return ""
     clocks = [
-        f"{one} is {ahead_s[one]:+.1f} s away" if one in ahead_s else f"{one} does not answer"
-        for one in far
+        f"{voter} is {ahead_s[voter]:+.1f} s away"
+        if voter in ahead_s
+        else f"{voter} does not respond"
+        for voter in skewed
     ]
     return (
-        f"values do not expire: the clock of {name}, which leads, is more than "
-        f"{CLOCK_DIFFERENCE_S_MAX:g} s from those of a majority ({', '.join(clocks)}); set the "
-        "clocks right"
+        f"values do not expire: the clock of the leader {name} is more than "
+        f"{CLOCK_DIFFERENCE_S_MAX:g} s from those of a quorum ({', '.join(clocks)}); synchronize "
+        "the clocks"
     )
 
 
 class ExpiryWorker:
-    """Proposes the ends, from `follow(leads=True)` to `follow(leads=False)`."""
+    """Proposes expirations while this node is the leader."""
 
     def __init__(self, node: Node, store: StateStore, consensus: Consensus) -> None:
         self._node = node
@@ -153,12 +155,12 @@ class ExpiryWorker:
         self._renewals: deque[tuple[bytes, LeaseRow | None, float]] = deque()
         self._task: asyncio.Task[None] | None = None
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
-        """Who waits for the end of a lease, by its key."""
+        """Callers waiting for a lease to be released, by lease key."""
         store.on_leases(self._note_changes)
         store.correct_clock(lambda: excess_us(consensus.clocks_ahead_s().values()))
 
-    def follow(self, *, leads: bool) -> None:
-        """Starts when this node leads, and stops when it no longer does."""
+    def set_leading(self, *, leads: bool) -> None:
+        """Start on gaining leadership, and stop on losing it."""
         if leads and self._task is None:
             self._renewals.clear()
             self._task = start_work(self._run(), self._node.fail)
@@ -169,7 +171,7 @@ class ExpiryWorker:
                 self._wake(key)
 
     def fault(self) -> str:
-        """Says why values do not expire in time, nor history is trimmed, while this node leads."""
+        """Describe the clock problem that delays expiry and retention on this leader, if any."""
         status = self._consensus.status()
         ahead_us = self._store.head.committed_at_us - self._store.now_us()
         return self._clock_fault() or status.ready * future_fault(status.name, ahead_us / 1e6)
@@ -181,7 +183,7 @@ class ExpiryWorker:
         return clock_fault(status.name, voters, ahead_s) if status.ready else ""
 
     async def wait_for_end(self, key: bytes, timeout_s: float) -> bool:
-        """Returns whether the lease that is held now has ended, or this node's lead, in time."""
+        """Wait until the current lease is released or leadership is lost. False on timeout."""
         waiter = self._loop.create_future()
         waiters = self._waiters.setdefault(key, set())
         waiters.add(waiter)
@@ -197,7 +199,7 @@ class ExpiryWorker:
             return True
         finally:
             waiters.discard(waiter)
-            # Others may wait for the next lease by now.
+            # Other callers may be waiting for the next lease by now.
             if not waiters and self._waiters.get(key) is waiters:
                 del self._waiters[key]
 
@@ -222,7 +224,7 @@ class ExpiryWorker:
         while True:
             has_stalled = self._loop.time() > awake_until_s + _STALL_S
             if has_stalled:
-                # The view has them, and they count from now on, not from before.
+                # The view includes these renewals, and every TTL restarts from now.
                 self._renewals.clear()
             with self._store.view() as view:
                 if has_stalled:
@@ -231,26 +233,28 @@ class ExpiryWorker:
                 while self._renewals:
                     leases.renew(*self._renewals.popleft())
                 now_s = self._loop.time()
-                endings = leases.ended(view, now_s)
+                expirations = leases.ended(view, now_s)
                 values = expired(view, self._store.now_us())
             if values and not self._clock_fault():
-                # Leases first: somebody may wait for them.
-                endings = (endings + values)[: limits.EXPIRATIONS_MAX]
-            rest_s = 0.0 if endings and await self._end(endings) else leases.rest_s(now_s)
+                # Leases first, because clients may be waiting for them.
+                expirations = (expirations + values)[: limits.EXPIRATIONS_MAX]
+            rest_s = (
+                0.0 if expirations and await self._propose(expirations) else leases.rest_s(now_s)
+            )
             awake_until_s = self._loop.time() + rest_s
             await asyncio.sleep(rest_s)
 
     async def _add_all(self, leases: LeaseClock, view: StateView) -> None:
-        """Gives each holder its whole ttl: nobody could renew before this node served."""
+        """Give each holder its full TTL, because it could not renew before this node served."""
         now_s = self._loop.time()
         for number, (key, lease) in enumerate(view.timers.leases()):
             leases.renew(key, lease, now_s)
-            if number % _LOADED_AT_ONCE == 0:
+            if number % _LOAD_BATCH == 0:
                 await asyncio.sleep(0)
 
-    async def _end(self, endings: list[Expiration]) -> bool:
+    async def _propose(self, expirations: list[Expiration]) -> bool:
         try:
-            await self._node.commit(Submission(0, 0, b"", expirations=tuple(endings)))
+            await self._node.commit(Submission(0, 0, b"", expirations=tuple(expirations)))
         except RequestError:
             return False
         return True

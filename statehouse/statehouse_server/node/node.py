@@ -1,8 +1,8 @@
-"""Runs one node: connects its state store, its consensus and the calls of its services.
+"""A node: connects the state store and consensus to the RPC services.
 
-Calls arrive on the event loop. The node refuses those it cannot answer (phase, leadership, disk
-space, queue), passes the others to consensus, and completes them when consensus delivers outcomes.
-It knows neither gRPC nor how state is stored.
+Calls arrive on the event loop. The node rejects those it cannot serve (phase, leadership, disk
+space, queue length), passes the rest to consensus, and completes them when their outcomes arrive.
+It is independent of gRPC and of the storage format.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 from statehouse_server.node import translation
 from statehouse_server.node.checkpoint import copy_state
-from statehouse_server.node.disk import is_urgent, shortage_of
-from statehouse_server.node.erasure import Erasing
+from statehouse_server.node.disk import disk_pressure, is_urgent
+from statehouse_server.node.erasure import ErasureWorker
 from statehouse_server.node.expiry import ExpiryWorker
 from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.node.monitoring.faults import FaultLog
-from statehouse_server.node.reclaiming import Reclaiming
-from statehouse_server.node.retention import Retention
+from statehouse_server.node.reclaiming import SpaceReclaimer
+from statehouse_server.node.retention import RetentionWorker
 from statehouse_server.node.waiting import (
     BarrierBatch,
     Barriers,
-    CommitsUnderWay,
+    CommitsInFlight,
     CommitTicket,
     Notifier,
     NotifyingMachine,
@@ -61,10 +61,11 @@ _DRAIN_WAIT_S = 3.0
 
 
 class Node:
-    """One node, from `start` to `hand_over`; created and used on one event loop.
+    """One node, from `start` to `shutdown`. Create and use it on a single event loop.
 
-    consensus: creates the consensus, with the parameters of `statehouse_cluster`'s `Consensus`.
-    on_fatal: called on any thread with the error after which this process must end.
+    Args:
+        consensus: A factory with the signature of `statehouse_cluster`'s `Consensus`.
+        on_fatal: Called, on any thread, with an error after which the process must exit.
     """
 
     def __init__(
@@ -77,14 +78,14 @@ class Node:
     ) -> None:
         self._settings = settings
         self._store = store
-        self._shifting: asyncio.Task[LeaderHint] | None = None
-        """Hands the lead to a member with room on its disk."""
+        self._transfer_task: asyncio.Task[LeaderHint] | None = None
+        """A leadership transfer to a member with free disk space."""
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self.phase = Phase.STARTING
         self._logged_leader: str | None = None
         self.counts = counts = Counts()
-        self.under_way = CommitsUnderWay(counts)
+        self.in_flight = CommitsInFlight(counts)
         self._notifier = Notifier(self._loop)
         self._consensus = consensus(
             settings,
@@ -94,16 +95,16 @@ class Node:
             on_fatal=self.fail,
             report=_consensus_log.info,
         )
-        self._erasing = Erasing(self, settings, store, self._consensus)
+        self._erasure = ErasureWorker(self, settings, store, self._consensus)
         self._faults = FaultLog(settings, self._consensus.clocks_ahead_s)
         self._barriers = Barriers(self._loop, self._consensus.barrier, counts.barrier_durations)
-        self._endings = ExpiryWorker(self, store, self._consensus)
-        self._retention = Retention(self, store, self._endings)
+        self._expiry = ExpiryWorker(self, store, self._consensus)
+        self._retention = RetentionWorker(self, store, self._expiry)
         self._work: list[asyncio.Task[None]] = []
-        self.wait_for_lease = self._endings.wait_for_end
+        self.wait_for_lease = self._expiry.wait_for_end
         self.access, self.applied = store.access, store.view
         self.leader_silent_s = self._consensus.leader_silent_s
-        # A failed read says as much about the disk as a failed write.
+        # A failed read indicates a bad disk just as a failed write does.
         store.on_failure(self.fail)
 
     # -- Lifecycle
@@ -113,24 +114,24 @@ class Node:
         self._enter(Event.JOINS if self._settings.join else Event.FORMS)
         self._consensus.start()
         jobs = (
-            self._erasing.propose_steps(),
-            self._erasing.clear_disk(),
+            self._erasure.propose_steps(),
+            self._erasure.clear_disk(),
             self._retention.run(),
-            Reclaiming(self._settings, self._store).run(),
+            SpaceReclaimer(self._settings, self._store).run(),
         )
         self._work = [start_work(job, self.fail) for job in jobs]
 
     async def drain(self) -> None:
-        """Refuses new calls and waits up to 3 s for commits under way."""
+        """Reject new calls, and wait up to 3 s for commits in flight."""
         self._enter(Event.STOP)
         for task in self._work:
             task.cancel()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_DRAIN_WAIT_S):
-                await self.under_way.wait_for_earlier()
+                await self.in_flight.wait_for_earlier()
 
-    async def hand_over(self, timeout_s: float) -> None:
-        """Gives up leadership and ends the raft thread; call `drain` first.
+    async def shutdown(self, timeout_s: float) -> None:
+        """Transfer leadership and stop the Raft thread. Call `drain` first.
 
         The store stays open for reads until its owner closes it.
         """
@@ -139,16 +140,16 @@ class Node:
         )
 
     def fail(self, error: BaseException) -> None:
-        """Stops this node for good: `error` says why its data cannot be trusted."""
+        """Stop this node permanently, because `error` means its data cannot be trusted."""
         self.phase = lifecycle.next_phase(self.phase, Event.FAULT)
         self._on_fatal(error)
 
     def _on_status(self, status: Status) -> None:
         # Runs on the raft thread, perhaps after the loop has closed.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._follow_status, status)
+            self._loop.call_soon_threadsafe(self._handle_status, status)
 
-    def _follow_status(self, status: Status) -> None:
+    def _handle_status(self, status: Status) -> None:
         self._enter(translation.event_of(status, joins=self._settings.join))
         leader = None if status.leader is None else status.leader.name
         if leader != self._logged_leader:
@@ -156,14 +157,14 @@ class Node:
             self.counts.leader_changes += leader is not None
             _log.info("Leader changed", leader=leader or "none", term=status.term)
         self._faults.note(status)
-        self._endings.follow(leads=self.leads())
+        self._expiry.set_leading(leads=self.leads())
         self._notifier.notify()
 
     def _enter(self, event: Event) -> None:
         before, self.phase = self.phase, lifecycle.next_phase(self.phase, event)
         if self.phase is not before:
             _log.info("Phase changed", was=before.value, now=self.phase.value)
-            self._endings.follow(leads=self.leads())
+            self._expiry.set_leading(leads=self.leads())
             self._notifier.notify()
 
     # -- Commits
@@ -180,7 +181,7 @@ class Node:
                 future.set_result(outcome)
 
         self.submit([(submission, complete)])
-        del submission  # What was proposed is a copy.
+        del submission  # Free it early: the proposal holds an encoded copy.
         return await future
 
     def submit(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
@@ -188,20 +189,20 @@ class Node:
             self._require_writable(commits)
         except RequestError as failure:
             if len(commits) > 1:
-                # While a disk is full, some may pass without the others.
-                for one in commits:
-                    self.submit([one])
+                # Under disk pressure, some commits may be allowed individually.
+                for commit in commits:
+                    self.submit([commit])
                 return
-            self.counts.refuse_commit(failure)
+            self.counts.count_failed_commit(failure)
             commits[0][1](failure)
             return
-        encode, add, now_s = codec.encode_submission, self.under_way.add, self._loop.time()
+        encode, add, now_s = codec.encode_submission, self.in_flight.add, self._loop.time()
         proposals = []
         for submission, callback in commits:
             command = encode(submission)
             ticket = add(callback, len(command), now_s, is_step=not submission.transaction)
             if ticket is None:
-                callback(self.under_way.overload())
+                callback(self.in_flight.overload())
             else:
                 proposals.append((command, ticket))
         if proposals:
@@ -214,7 +215,7 @@ class Node:
             raise translation.upgrade_needed(status, level)
 
     def is_committing(self) -> bool:
-        return self.under_way.is_busy()
+        return self.in_flight.is_busy()
 
     def _deliver(self, outcomes: list[Outcome]) -> None:
         # Runs on the raft thread: all outcomes of a round cross to the loop together.
@@ -229,12 +230,12 @@ class Node:
                 ticket.complete(outcome)
             elif isinstance(ticket, CommitTicket):
                 ended.append((ticket, self._commit_outcome(outcome)))
-        self.under_way.end(ended)
+        self.in_flight.end(ended)
 
     def _commit_outcome(self, outcome: Outcome) -> Committed | Exception:
         if outcome.error is not None:
-            return self._refusal(outcome.error)
-        return translation.answer_of(outcome.result)
+            return self._translate_error(outcome.error)
+        return translation.commit_result(outcome.result)
 
     # -- Reads
 
@@ -243,18 +244,18 @@ class Node:
             self._require_serving()
             return self._store.view()
         if through_us >= self._store.head.committed_at_us > 0:
-            # Commits under way got their times before now, and are not applied yet.
-            await self.under_way.wait_for_earlier()
+            # Commits in flight have earlier timestamps, but are not applied yet.
+            await self.in_flight.wait_for_earlier()
         await self._confirm_leadership()
         return self._store.view()
 
     async def _confirm_leadership(self) -> None:
-        """Returns once a majority has confirmed, after this call, that this node leads."""
+        """Wait until a quorum confirms, after this call began, that this node is the leader."""
         self.require_leading()
         try:
             await self._barriers.wait()
         except Exception as error:
-            raise self._refusal(error) from None
+            raise self._translate_error(error) from None
 
     async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
         def is_applied() -> bool:
@@ -275,11 +276,11 @@ class Node:
     def leader(self) -> LeaderHint | None:
         status = self._consensus.status()
         if status.leader is not None and status.leader.name == status.name and not status.ready:
-            return None  # elected, but not able to answer yet
+            return None  # Elected, but not ready to serve yet.
         return translation.hint_of(status.leader, status.term)
 
     def status(self) -> NodeStatus:
-        status, fault = self._consensus.status(), self._endings.fault()
+        status, fault = self._consensus.status(), self._expiry.fault()
         certificates = self._settings.certificates
         return translation.node_status(status, self.phase, self._store, fault, certificates)
 
@@ -303,14 +304,14 @@ class Node:
             finally:
                 report(None)
 
-        _log.info("Member is being added", peer_address=peer_address)
+        _log.info("Adding member", peer_address=peer_address)
         change = asyncio.ensure_future(self._change(add))
         try:
             while (step := await steps.get()) is not None:
                 yield translation.add_step(step)
             await change
         finally:
-            # The change goes on without its caller, who may never see its error.
+            # The change continues if the caller disconnects, so log its error.
             change.add_done_callback(_log_failed_addition)
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
@@ -318,20 +319,20 @@ class Node:
         if name == self._settings.name:
             await self.transfer("")
             raise self._not_leading(
-                f"{name} led and handed leadership over; ask the new leader to remove it"
+                f"{name} was the leader and transferred leadership; ask the new leader to remove it"
             )
-        _log.info("Member is being removed", member=name)
+        _log.info("Removing member", member=name)
         await self._change(lambda: self._consensus.remove_member(name))
         members = self._consensus.status().members
-        return tuple([translation.member_facts(m) for m in members if m.member.name != name])
+        return tuple([translation.member_status(m) for m in members if m.member.name != name])
 
     async def transfer(self, name: str) -> LeaderHint:
         if name == self._settings.name:
-            # The caller knew an older leader: this node has what it asks for, or must refuse.
-            return await self._confirm_own_lead()
+            # The caller may have expected an older leader. Succeed only if this node leads.
+            return await self._confirm_self_as_leader()
         self.require_leading()
         target = await self._change(lambda: self._consensus.transfer(name or None))
-        _log.info("Leadership was handed over", to=target.name)
+        _log.info("Leadership transferred", to=target.name)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_NEW_LEADER_WAIT_S):
                 await self._notifier.wait_until(lambda: self._other_leader() is not None)
@@ -340,7 +341,7 @@ class Node:
             raise RequestError(
                 Reason.OUTCOME_UNKNOWN,
                 f"leadership was offered to {target.name}, but no new leader is known yet; "
-                "look at the status",
+                "check `statehousectl cluster status`",
             )
         if name and leader.name != name:
             raise RequestError(
@@ -350,11 +351,11 @@ class Node:
             )
         return leader
 
-    async def _confirm_own_lead(self) -> LeaderHint:
+    async def _confirm_self_as_leader(self) -> LeaderHint:
         await self._confirm_leadership()
         leader = self.leader()
         if leader is None or leader.name != self._settings.name:
-            raise self._not_leading(f"{self._settings.name} has just lost the lead")
+            raise self._not_leading(f"{self._settings.name} has just lost leadership")
         return leader
 
     def _other_leader(self) -> LeaderHint | None:
@@ -365,45 +366,45 @@ class Node:
         try:
             return await call_in_thread(call, "membership")
         except Exception as error:
-            raise self._refusal(error) from None
+            raise self._translate_error(error) from None
 
-    # -- Refusals
+    # -- Errors
 
     def _require_serving(self) -> None:
         if self.phase is not Phase.SERVING:
-            raise translation.phase_refusal(self.phase, self._settings.name)
+            raise translation.phase_error(self.phase, self._settings.name)
 
     def require_leading(self) -> None:
         self._require_serving()
         if not self._consensus.status().ready:
-            raise self._not_leading(f"{self._settings.name} does not lead")
+            raise self._not_leading(f"{self._settings.name} is not the leader")
 
     def _require_writable(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
         self.require_leading()
-        shortage = shortage_of(self._consensus.status())
-        if shortage and not all(is_urgent(one, self._settings) for one, _ in commits):
-            if shortage.successor and (self._shifting is None or self._shifting.done()):
-                _log.warning("No room on this disk: handing the lead over", to=shortage.successor)
+        pressure = disk_pressure(self._consensus.status())
+        if pressure and not all(is_urgent(commit, self._settings) for commit, _ in commits):
+            if pressure.successor and (self._transfer_task is None or self._transfer_task.done()):
+                _log.warning("Disk is full; transferring leadership", to=pressure.successor)
                 # The next write tries again after a failure.
-                self._shifting = start_work(
-                    self.transfer(shortage.successor),
+                self._transfer_task = start_work(
+                    self.transfer(pressure.successor),
                     lambda error: _log.warning("The leadership transfer failed", error=error),
                 )
-            raise shortage.refusal()
+            raise pressure.error()
 
-    def _refusal(self, error: Exception) -> Exception:
-        """The failure to report for an error of consensus; unexpected errors pass unchanged."""
+    def _translate_error(self, error: Exception) -> Exception:
+        """Translate a consensus error for the client. Unexpected errors pass through."""
         if not isinstance(error, NotLeaderError):
             return translation.failure_of(error) or error
         if self.phase is not Phase.SERVING:
-            return translation.phase_refusal(self.phase, self._settings.name)
-        return self._not_leading(f"{self._settings.name} does not lead")
+            return translation.phase_error(self.phase, self._settings.name)
+        return self._not_leading(f"{self._settings.name} is not the leader")
 
     def _not_leading(self, cause: str) -> RequestError:
         leader = self.leader()
         if leader is None or leader.name == self._settings.name:
             return RequestError(
-                Reason.NO_LEADER, f"{cause} and knows no leader: are most nodes up?"
+                Reason.NO_LEADER, f"{cause} and knows no leader: is a quorum of nodes running?"
             )
         return RequestError(
             Reason.NOT_LEADER,

@@ -1,8 +1,8 @@
 """Returns the disk space of trimmed history to the file system, on every node.
 
-Trimming only writes deletes. RocksDB drops the old rows when later writes cause a compaction, and a
-node that is short of space takes no writes. So the node compacts by itself: when a good part of
-its database was trimmed, and at once when free space is below the reserve.
+Trimming only writes deletes. RocksDB drops the old rows when later writes trigger a compaction, but
+a node that is low on space accepts no writes. The node therefore compacts explicitly: when a large
+part of its database has been trimmed, and immediately when free space is below the reserve.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _log = Log("retention")
 
 _MIB: Final = 1024 * 1024
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _WARN_S: Final = 60.0
 _WORTHWHILE_BYTES: Final = 16 * _MIB
 
@@ -39,8 +39,8 @@ def is_due(trimmed_bytes: int, database_bytes: int, *, is_short: bool) -> bool:
     return trimmed_bytes > max(_WORTHWHILE_BYTES, database_bytes // 4)
 
 
-class Reclaiming:
-    """Frees disk space while it runs."""
+class SpaceReclaimer:
+    """Background worker that compacts the database to free disk space."""
 
     def __init__(self, settings: ClusterSettings, store: StateStore) -> None:
         self._settings = settings
@@ -48,7 +48,7 @@ class Reclaiming:
         self._reclaimed_bytes = 0
         """The store's `trimmed_bytes` when the last successful compaction began."""
         self._compacted: Path | None = None
-        """Its database. How much was trimmed before a restart or a snapshot is unknown."""
+        """The database it compacted. `trimmed_bytes` is reset by a restart or a snapshot."""
         self._replaced: set[Path] | None = None
         """The files that it replaced, until they are gone."""
         self._before_bytes = 0
@@ -57,7 +57,7 @@ class Reclaiming:
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             try:
                 if self._has_work():
                     await call_in_thread(self._advance, "reclaim")
@@ -72,7 +72,7 @@ class Reclaiming:
         return self._free_bytes() < self._settings.bounds.disk_reserve_bytes
 
     def _advance(self) -> None:
-        """Does what is possible now. Blocks."""
+        """Make as much progress as is possible now. Blocks."""
         free_bytes, reserve_bytes = self._free_bytes(), self._settings.bounds.disk_reserve_bytes
         is_short = free_bytes < reserve_bytes
         if is_short:
@@ -101,7 +101,7 @@ class Reclaiming:
             return False
         with store.view() as view:
             is_trimming = bool(view.sweep.through)
-        # A backup or a snapshot keeps the old files: compacting beside one takes more space.
+        # A backup or snapshot pins the old files, so compacting now would use more space.
         return is_short or not (is_trimming or list_copies(self._settings))
 
     def _compact(self) -> None:

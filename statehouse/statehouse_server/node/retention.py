@@ -1,8 +1,8 @@
-"""Trims history while this node leads; reclaiming.py then frees the disk space.
+"""Trims history on the leader. reclaiming.py then frees the disk space.
 
-The leader proposes steps; core/apply/forgetting/trimming.py decides what each removes. All events
-are searched again and again, but only once there are half as many new ones as the last search left,
-or after a day. While a member is short of disk space, they are searched every few seconds.
+The leader proposes steps, and core/apply/retention decides what each removes. Each pass scans all
+events. A pass starts when there are half as many new events as the last one kept, or after a day.
+While a member is low on disk space, passes run every few seconds.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 _log = Log("retention")
 
 _TRIM: Final = Submission(0, 0, b"", trims=True)
-_LOOK_S: Final = 5.0
+_POLL_S: Final = 5.0
 _JUMP_S: Final = 5.0
-_REST_AFTER_JUMP_S: Final = 3600.0
-"""What is trimmed is gone, and a clock that jumped ahead may be wrong: somebody can mend it."""
+_PAUSE_AFTER_JUMP_S: Final = 3600.0
+"""Trimming is irreversible, so give an operator time to fix a clock that jumped ahead."""
 _STEPS_APART: Final = 8
-"""While there are commits, a step begins after this many times the duration of the last one.
+"""Under write load, steps start this many times the last step's duration apart.
 
-Commits wait for it twice, at the leader and at a follower: for a quarter of the time at most.
+A step delays commits on both the leader and a follower, so at most a quarter of the time.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
 _REST_WHEN_SHORT_US: Final = 15 * 1_000_000
@@ -41,9 +41,11 @@ _REST_WHEN_SHORT_US: Final = 15 * 1_000_000
 
 
 def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False) -> bool:
-    """Whether to search for what can be trimmed.
+    """Whether to run a retention pass.
 
-    reachable: the last event that is old enough. is_short: a member is short of disk space.
+    Args:
+        reachable: The last event that is old enough to trim.
+        is_short: Whether a member is low on disk space.
     """
     if sweep.through:
         return True
@@ -52,16 +54,16 @@ def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False)
     return new > sweep.kept // 2 or now_us - sweep.ended_at_us > rest_us
 
 
-class Retention:
-    """Trims while it runs."""
+class RetentionWorker:
+    """Background worker that proposes trimming steps."""
 
-    def __init__(self, node: Node, store: StateStore, endings: ExpiryWorker) -> None:
+    def __init__(self, node: Node, store: StateStore, expiry: ExpiryWorker) -> None:
         self._node = node
         self._store = store
-        self._endings = endings
+        self._expiry = expiry
         self._offset_s = math.inf
-        """Between the wall clock and the monotonic one, when they were last compared."""
-        self._rests_until_s = 0.0
+        """The offset between the wall clock and the monotonic clock at the last check."""
+        self._paused_until_s = 0.0
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -69,24 +71,24 @@ class Retention:
             if self._must_trim():
                 await self._step()
             else:
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
 
     def _must_trim(self) -> bool:
         head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()
         before_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
         if self._offset_s > before_s + _JUMP_S:
-            self._rests_until_s = now_s + _REST_AFTER_JUMP_S
+            self._paused_until_s = now_s + _PAUSE_AFTER_JUMP_S
             if head.rules:
-                _log.warning("The clock jumped ahead: this node trims nothing for an hour")
-        if now_s < self._rests_until_s:
+                _log.warning("The clock jumped ahead; retention is paused for an hour")
+        if now_s < self._paused_until_s:
             return False
         if not head.rules or head.erasures or not self._node.leads():
             return False
         with self._store.view() as view:
             reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)
             due = is_due(view.sweep, reachable, now_us, is_short=self._node.is_short_of_space())
-        # A clock that is ahead, or was, would trim what is still to be kept.
-        return due and not self._endings.fault()
+        # A clock that is or was ahead would trim history that must still be kept.
+        return due and not self._expiry.fault()
 
     async def _step(self) -> None:
         loop, before = asyncio.get_running_loop(), self._store.head.commit_ts
@@ -94,7 +96,7 @@ class Retention:
         try:
             await self._node.commit(_TRIM)
         except RequestError:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             return
         with self._store.view() as view:
             if not view.sweep.through:

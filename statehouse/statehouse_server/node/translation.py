@@ -1,13 +1,13 @@
-"""Translates the types and errors of consensus into the node's own. Pure."""
+"""Translates the cluster package's types and errors for the RPC layer, which cannot import them."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from statehouse_cluster import interfaces
 from statehouse_cluster.interfaces import (
     MembershipBusyError,
     MembershipRejectedError,
-    MemberStatus,
     OutcomeUnknownError,
     OverloadedError,
     Role,
@@ -36,27 +36,27 @@ _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
     ),
     TimeoutError: (
         Reason.OUTCOME_UNKNOWN,
-        "consensus did not answer in time; the change may or may not be made: look at the status",
+        "consensus timed out; the change may or may not have been made: check the cluster status",
     ),
     MembershipBusyError: (
         Reason.MEMBERSHIP_BUSY,
-        "another change of the members is under way; try again later",
+        "another membership change is in progress; try again later",
     ),
-    MembershipRejectedError: (Reason.MEMBERSHIP_REFUSED, "the change cannot be made"),
+    MembershipRejectedError: (Reason.MEMBERSHIP_REFUSED, "the membership change was rejected"),
 }
 
-_PHASE_REFUSALS = {
+_PHASE_ERRORS = {
     Phase.STARTING: (Reason.NOT_READY, "is starting; try again, or ask another node"),
-    Phase.FORMING: (Reason.NOT_READY, "waits for the other founding members; start them all"),
-    Phase.JOINING: (Reason.NOT_READY, "waits to be added to a cluster, or catches up"),
+    Phase.FORMING: (Reason.NOT_READY, "is waiting for the other initial members; start them all"),
+    Phase.JOINING: (Reason.NOT_READY, "is waiting to be added to a cluster, or is catching up"),
     Phase.DRAINING: (Reason.SHUTTING_DOWN, "is shutting down; ask another node"),
     Phase.REMOVED: (Reason.REMOVED, "was removed from its cluster; ask another node"),
-    Phase.FAILED: (Reason.SHUTTING_DOWN, "is stopping after a fault; ask another node"),
+    Phase.FAILED: (Reason.SHUTTING_DOWN, "is stopping after a fatal error; ask another node"),
 }
 
 
 def failure_of(error: Exception) -> RequestError | None:
-    """The failure for an error of consensus; None for NotLeaderError and for unexpected errors."""
+    """Translate a consensus error. Returns None for NotLeaderError and unexpected errors."""
     for kind, (reason, text) in _REASONS.items():
         if isinstance(error, kind):
             return RequestError(reason, str(error) or text)
@@ -64,7 +64,7 @@ def failure_of(error: Exception) -> RequestError | None:
 
 
 def event_of(status: Status, *, joins: bool) -> Event:
-    """The lifecycle event a status stands for; `joins`: the node was started to join a cluster."""
+    """Map a status to a lifecycle event. `joins` is true if the node was started with --join."""
     if status.role is Role.REMOVED:
         return Event.REMOVED
     if not status.cluster_id:
@@ -77,7 +77,7 @@ def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
     return None if leader is None else LeaderHint(leader.name, leader.client_address, term)
 
 
-def member_facts(status: MemberStatus) -> MemberStatus:
+def member_status(status: interfaces.MemberStatus) -> MemberStatus:
     member = status.member
     return MemberStatus(
         name=member.name,
@@ -99,12 +99,12 @@ def add_step(progress: AddProgress) -> AddStep:
         bytes_sent=progress.bytes_sent,
         bytes_total=progress.bytes_total,
         entries_behind=progress.entries_behind,
-        member=member_facts(MemberStatus(progress.member, votes, True, 0)),
+        member=member_status(interfaces.MemberStatus(progress.member, votes, True, 0)),
     )
 
 
 def upgrade_needed(status: Status, level: int) -> RequestError:
-    """Why a call that needs this feature level must wait, with the members that are behind."""
+    """The error for a call that needs a higher feature level. It names the outdated members."""
     behind = ", ".join(member.member.name for member in status.members if member.level < level)
     remedy = f"run a newer release on {behind}" if behind else "it is being raised; try again"
     return RequestError(
@@ -114,15 +114,15 @@ def upgrade_needed(status: Status, level: int) -> RequestError:
     )
 
 
-def phase_refusal(phase: Phase, name: str) -> RequestError:
-    """Why the node of this name answers no calls in this phase."""
-    reason, text = _PHASE_REFUSALS[phase]
+def phase_error(phase: Phase, name: str) -> RequestError:
+    """The error for a call to a node in a phase that does not serve."""
+    reason, text = _PHASE_ERRORS[phase]
     return RequestError(reason, f"{name} {text}")
 
 
 def known_self(status: Status) -> Member | None:
-    """This node as the cluster's members know it."""
-    return next((one.member for one in status.members if one.member.name == status.name), None)
+    """This node's entry in the cluster's membership, if any."""
+    return next((peer.member for peer in status.members if peer.member.name == status.name), None)
 
 
 def node_status(
@@ -132,7 +132,7 @@ def node_status(
     expiry_fault: str,
     certificates: Certificates | None,
 ) -> NodeStatus:
-    """What a node says of itself."""
+    """Assemble the status that a node reports."""
     head = store.head
     certificate = None if certificates is None else certificates.info()
     return NodeStatus(
@@ -144,7 +144,7 @@ def node_status(
         term=status.term,
         leader=hint_of(status.leader, status.term),
         ready=status.ready,
-        members=tuple([member_facts(member) for member in status.members]),
+        members=tuple([member_status(member) for member in status.members]),
         log_first_index=status.log_first_index,
         log_last_index=status.log_last_index,
         commit_index=status.commit_index,
@@ -161,8 +161,8 @@ def node_status(
     )
 
 
-def answer_of(result: object) -> Committed | Exception:
-    """What a client is told of the result of its transaction."""
+def commit_result(result: object) -> Committed | Exception:
+    """Convert the result of applying a transaction to a commit or an error."""
     if isinstance(result, Committed):
         return result
     if isinstance(result, Rejected):
@@ -172,4 +172,4 @@ def answer_of(result: object) -> Committed | Exception:
             conflicts=result.conflicts,
             earliest=result.earliest,
         )
-    return TypeError(f"the store answered a commit with a {type(result).__name__}")
+    return TypeError(f"the store returned a {type(result).__name__} for a commit")

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
     CommitCallback = Callable[[Committed | Exception], None]
 
-_MOMENT_S = 0.02
+_BUSY_GRACE_S = 0.02
 
 
 class BarrierBatch:
-    """Reads that share one barrier; the ticket of its request to consensus."""
+    """Reads that share one barrier. Serves as the ticket of the request to consensus."""
 
     def __init__(self, durations: Histogram) -> None:
         self.readers: list[asyncio.Future[None]] = []
@@ -49,10 +49,7 @@ class BarrierBatch:
 
 
 class Barriers:
-    """Requests read barriers, one for all reads of a turn of the event loop.
-
-    durations: counts how long they took.
-    """
+    """Requests read barriers (ReadIndex), one per event loop iteration for all waiting reads."""
 
     def __init__(
         self,
@@ -81,7 +78,7 @@ class Barriers:
 
 
 class CommitTicket:
-    """A commit under way; the ticket of its proposal."""
+    """A commit in flight. Serves as the ticket of its proposal."""
 
     __slots__ = ("callback", "generation", "is_step", "size_bytes", "started_s")
 
@@ -108,8 +105,8 @@ class _Generation:
         self.waiters: list[asyncio.Future[None]] = []
 
 
-class CommitsUnderWay:
-    """The commits that wait for their outcome, within the bounds of core/limits.py."""
+class CommitsInFlight:
+    """The commits waiting for their outcome, bounded by core/limits.py."""
 
     def __init__(self, counts: Counts) -> None:
         self._counts = counts
@@ -127,9 +124,9 @@ class CommitsUnderWay:
         *,
         is_step: bool = False,
     ) -> CommitTicket | None:
-        """Counts a commit in; None if there are too many.
+        """Register a commit, or return None if the queue is full.
 
-        is_step: of trimming, erasing or ending things, which no client waits for.
+        `is_step` marks background work (retention, erasure, expiry) that no client waits for.
         """
         if self.count and (
             self.count >= limits.QUEUE_TRANSACTIONS_MAX
@@ -145,21 +142,21 @@ class CommitsUnderWay:
 
     def is_busy(self) -> bool:
         """Whether clients are committing."""
-        # Clients that have just got their answers are about to send the next commits.
-        return self.count > self._steps or time.monotonic() < self._ended_at_s + _MOMENT_S
+        # Clients that have just received responses are about to send more commits.
+        return self.count > self._steps or time.monotonic() < self._ended_at_s + _BUSY_GRACE_S
 
     def overload(self) -> RequestError:
-        """The refusal of a commit that was not added."""
-        refusal = RequestError(
+        """Count and return the error for a commit that `add` rejected."""
+        error = RequestError(
             Reason.OVERLOADED,
             f"{self.count} transactions of {self.size_bytes} bytes are waiting already; nothing "
             "was written: try again",
         )
-        self._counts.refuse_commit(refusal)
-        return refusal
+        self._counts.count_failed_commit(error)
+        return error
 
     def end(self, outcomes: Sequence[tuple[CommitTicket, Committed | Exception]]) -> None:
-        """Counts commits out that have their outcomes, and hands these over."""
+        """Unregister completed commits and call their callbacks."""
         errors = [outcome for _, outcome in outcomes if isinstance(outcome, Exception)]
         self._counts.end_commits([ticket.started_s for ticket, _ in outcomes], errors)
         now_s = time.monotonic()
@@ -178,7 +175,7 @@ class CommitsUnderWay:
                     waiter.set_result(None)
 
     async def wait_for_earlier(self) -> None:
-        """Returns when every commit has its outcome that is under way now."""
+        """Wait until every commit now in flight has completed."""
         if not self.count:
             return
         waiter = asyncio.get_running_loop().create_future()
@@ -226,10 +223,7 @@ class Notifier:
 
 
 class NotifyingMachine:
-    """A state machine that notifies after it applied entries or installed a snapshot.
-
-    apply_durations: counts how long each step took.
-    """
+    """Wraps a state machine to time `apply`, and to notify after applying or installing."""
 
     def __init__(
         self, machine: StateMachine, notifier: Notifier, apply_durations: Histogram
@@ -268,7 +262,7 @@ _T = TypeVar("_T")
 def start_work(
     work: Coroutine[Any, Any, _T], on_error: Callable[[Exception], None]
 ) -> asyncio.Task[_T]:
-    """Runs `work` until it is cancelled; `on_error` gets the error that ends it before."""
+    """Run `work` as a task, and call `on_error` if it fails."""
 
     def end(task: asyncio.Task[_T]) -> None:
         error = None if task.cancelled() else task.exception()
@@ -294,7 +288,7 @@ async def call_in_thread(call: Callable[[], _T], name: str) -> _T:
         if error is not None:
             future.set_exception(error)
         else:
-            future.set_result(result)  # type: ignore[arg-type]  # None only beside an error
+            future.set_result(result)  # type: ignore[arg-type]  # None only with an error
 
     def run() -> None:
         result, error = None, None
@@ -302,7 +296,7 @@ async def call_in_thread(call: Callable[[], _T], name: str) -> _T:
             result = call()
         except Exception as raised:
             error = raised
-        # A closed loop has nobody waiting.
+        # If the loop is closed, nothing is waiting.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(complete, result, error)
 

@@ -1,7 +1,7 @@
-"""Makes a cluster of one from the disk of a member whose cluster is lost for good.
+"""Recovery from permanent quorum loss: creates a single-node cluster from one member's disk.
 
-The member's directory is only read: all is done in a copy, and the copy can be started only when it
-is whole, for its identity is written last.
+The member's directory is never modified. All work happens in a copy, whose identity file is written
+last, so an incomplete copy cannot be started.
 """
 
 from __future__ import annotations
@@ -52,32 +52,32 @@ if TYPE_CHECKING:
 
 _PROBE_S: Final = 1.0
 _PARTS: Final = ("journal", "state")
-OWN_AUTHORITY: Final = "secure"
-"""Where a node that secures itself keeps its authority, in its data directory."""
+OWN_CA_DIRECTORY: Final = "secure"
+"""The subdirectory of the data directory that holds self-generated certificates and their CA."""
 _UNFINISHED: Final = "unfinished"
-"""Lies in the journal's folder while the directory is filled: no node starts on it then."""
-_OWN: Final = (
+"""A marker file in the journal directory, which prevents a node from starting on partial data."""
+_LEFTOVERS: Final = (
     LOCK_FILE,
     *LAYOUT,
-    OWN_AUTHORITY,
+    OWN_CA_DIRECTORY,
     IDENTITY_FILE + TEMP_SUFFIX,
     recovery.MARKER_FILE,
     recovery.MARKER_FILE + TEMP_SUFFIX,
 )
-"""All that a process can leave that was killed while it filled a directory."""
+"""Everything that an interrupted run can leave in the target directory."""
 
 
 class RecoveryError(Exception):
-    """Nothing was made; the text says why, and what to do."""
+    """Recovery failed and nothing was created. The message says why, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What the directory of a stopped member holds."""
+    """A summary of a stopped member's data directory."""
 
     identity: Identity
     members: tuple[Member, ...]
-    """As this disk knows them."""
+    """The membership recorded on this disk."""
     head: Head
     """Its last applied commit; the log may hold later ones."""
     log_index: int
@@ -92,21 +92,21 @@ class NewCluster:
     head: Head
     """Its last commit."""
     epoch: int
-    """The first number of its fencing tokens."""
+    """The epoch of its fencing tokens."""
 
 
 def examine(source: Path, *, without_log: bool = False) -> Survivor:
-    """What a stopped member's directory holds; nothing in it is changed.
+    """Inspect a stopped member's directory without modifying it.
 
-    without_log: as if the log ended with the state.
-    Raises RecoveryError, IdentityError, StoreOpenError, JournalCorruptError or OSError.
+    With `without_log`, treats the log as ending at the applied state. Raises RecoveryError,
+    IdentityError, StoreOpenError, JournalCorruptError or OSError.
     """
-    with _locked(source) as identity, tempfile.TemporaryDirectory() as folder:
-        scratch = Path(folder)
+    with _locked(source) as identity, tempfile.TemporaryDirectory() as temporary:
+        scratch = Path(temporary)
         (scratch / "state").mkdir()
         state, stored = opening.examine(source / "state", scratch / "state")
         applied = Position(state.index, state.term)
-        # Opening a journal repairs what a crash left, so a copy is opened.
+        # Opening a journal runs crash recovery, which writes, so open a copy.
         with closing(_copy_log(source, scratch / "journal", applied, without_log)) as journal:
             configuration = recovery.configuration_on_disk(journal, state.index, stored)
             end = journal.last_index, journal.term_at(journal.last_index)
@@ -115,16 +115,16 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     if all(member.uuid != identity.uuid for member in configuration.members):
         raise RecoveryError(
             f"{identity.name} was removed from cluster {identity.cluster_id}, or never became a "
-            "member: what it holds ends there; recover from a member's directory"
+            "member, so its data ends there; recover from a member's directory"
         )
     return Survivor(identity, configuration.members, state.head, *end)
 
 
 def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
-    """Raises RecoveryError unless a majority of the members is gone.
+    """Raise RecoveryError unless the old cluster has lost its quorum.
 
-    Returns what to know of another cluster that has their addresses now, or "".
-    Somebody who takes a connection and says nothing that can be read may be a member, too.
+    An address that accepts connections without a readable response counts as a possible member.
+    Returns a warning if another cluster now uses the members' addresses, otherwise "".
     """
     me = survivor.identity
     hello = Hello("probe", "recovery", "", "", "", "")
@@ -142,20 +142,20 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
             others.append(f"{member.name} runs in cluster {reply.cluster_id}")
     if len(alive) >= majority(len(survivor.members)):
         raise RecoveryError(
-            f"cluster {me.cluster_id} is not lost: {', '.join(alive)} answer, a majority of "
+            f"cluster {me.cluster_id} is not lost: {', '.join(alive)} respond, a quorum of "
             f"{len(survivor.members)}; start {me.name} again, or replace it"
         )
     if len(alive) + len(unclear) >= majority(len(survivor.members)):
         raise RecoveryError(
-            f"cluster {me.cluster_id} may be alive: somebody listens for {'; '.join(unclear)}. If "
-            "its nodes have certificates, give --certs-dir such a folder; else end what listens"
+            f"cluster {me.cluster_id} may be alive: a process is listening for "
+            f"{'; '.join(unclear)}. If the nodes use TLS, pass --certs-dir; otherwise stop it"
         )
     if not others:
         return ""
     return (
-        f"{', '.join(others)} already. If that was made of {me.cluster_id}, make no second one, "
-        "for clients would write to both: start this node with --join and an empty data directory, "
-        "and add it there."
+        f"{', '.join(others)} already. If that cluster was recovered from {me.cluster_id}, do not "
+        "create a second one, because clients would write to both (split brain). Start this node "
+        "with --join and an empty data directory, and add it there."
     )
 
 
@@ -170,16 +170,16 @@ def make_cluster(
     without_log: bool = False,
     after_epoch: int = 0,
 ) -> NewCluster:
-    """Makes `target` the data directory of a new cluster's only member; `source` stays as it is.
+    """Create a single-node cluster in `target` from `source`, which is not modified.
 
-    after_epoch: see `take_over`. Raises as `examine` does; `target` is empty again then.
+    See `take_over` for `after_epoch`. Raises the same errors as `examine`, leaving `target` empty.
     """
     _check_target(source, target)
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
     with _locked(source) as identity:
         files = [file for part in _PARTS for file in (source / part).rglob("*") if file.is_file()]
         size_bytes = sum(file.stat().st_size for file in files)
-        return found(
+        return create_data_directory(
             target,
             member,
             size_bytes,
@@ -187,20 +187,20 @@ def make_cluster(
         )
 
 
-def found(
+def create_data_directory(
     target: Path, member: Member, size_bytes: int, fill: Callable[[DataDirectory], tuple[Head, int]]
 ) -> NewCluster:
-    """Makes `target` the data directory of a cluster that has only this member.
+    """Create the data directory of a single-node cluster in `target`.
 
-    fill: writes the state and a journal of `size_bytes` there, and returns the last commit and the
-    epoch. If it fails, `target` is as it was: empty, or not there. What a killed process left is
-    made anew.
+    `fill` writes the state and journal, about `size_bytes` in total, and returns the last commit
+    and the epoch. On failure, `target` is left empty or absent, as it was before. The leftovers of
+    an interrupted run are replaced.
     """
-    was_there = target.exists()
-    if was_there:
+    existed = target.exists()
+    if existed:
         _check_free(target)
     with closing(DataDirectory.open(target)) as directory:
-        # A process that had the lock until now may have filled it.
+        # Check again under the lock: its previous holder may have filled the directory.
         _check_free(target)
         unfinished = directory.journal / _UNFINISHED
         try:
@@ -208,7 +208,7 @@ def found(
             for path in [path for part in LAYOUT for path in (target / part).iterdir()]:
                 if path != unfinished:
                     _remove(path)
-            check_room(target, size_bytes)
+            check_free_space(target, size_bytes)
             sync_tree(target)
             head, epoch = fill(directory)
             sync_tree(target)
@@ -224,11 +224,11 @@ def found(
             )
             unfinished.unlink()
         except BaseException:
-            # The journal goes late: what a kill leaves now can be made anew while it has the mark.
-            for name in (IDENTITY_FILE, *reversed(_OWN)):
+            # Remove the journal late: its marker lets a later run clean up if this one is killed.
+            for name in (IDENTITY_FILE, *reversed(_LEFTOVERS)):
                 _remove(target / name)
-            if not was_there:
-                # Somebody may have put something there meanwhile.
+            if not existed:
+                # Another process may have put files there in the meantime.
                 with suppress(OSError):
                     target.rmdir()
             raise
@@ -242,11 +242,11 @@ def take_over(
     cluster_id: str,
     after_epoch: int,
 ) -> None:
-    """Lets a new cluster of this member go on where the one of this id ended; ends all leases.
+    """Continue the history of `cluster_id` in a new single-node cluster, expiring all leases.
 
-    Commit numbers are used again from here on, so fencing tokens need a higher epoch. The data
-    cannot know of other clusters that were made from it. The clock orders those, and `after_epoch`,
-    the highest epoch known to the operator, does so without a clock (docs/decisions/0033).
+    Commit numbers are reused from here on, so fencing tokens need a higher epoch. The data does
+    not record other clusters that were created from it. The clock orders those; `after_epoch`, the
+    highest epoch known to the operator, does so without a clock (docs/decisions/0033).
     """
     recovery.make_sole_member(journal, store, member)
     epoch = max(store.origin.epoch + 1, after_epoch + 1, store.now_us() // 1000)
@@ -254,33 +254,30 @@ def take_over(
     with store.view() as view:
         leases = [Expiration(key, lease.renewed_at) for key, lease in view.timers.leases()]
     for start in range(0, len(leases), limits.EXPIRATIONS_MAX):
-        endings = tuple(leases[start : start + limits.EXPIRATIONS_MAX])
-        append(store, codec.encode_submission(Submission(0, 0, b"", expirations=endings)))
+        expirations = tuple(leases[start : start + limits.EXPIRATIONS_MAX])
+        append(store, codec.encode_submission(Submission(0, 0, b"", expirations=expirations)))
     store.set_origin(origin)
     journal.reset(*store.position())
 
 
 def append(store: state_store.StateStore, *commands: bytes) -> Sequence[Answer]:
-    """Applies commands as the next entry of a log that nobody else has; returns their answers."""
+    """Apply commands as the next log entry, bypassing consensus, and return their results."""
     applied = store.position()
-    place = Position(applied.index + 1, applied.term)
-    [answers] = store.apply([Entry(*place, store.group(commands))], place, None)
-    return answers
+    position = Position(applied.index + 1, applied.term)
+    [results] = store.apply([Entry(*position, store.group(commands))], position, None)
+    return results
 
 
 def commit_system_record(
-    store: state_store.StateStore, namespace: str, agent_id: str, mark: SystemRecord, reason: str
+    store: state_store.StateStore, namespace: str, agent_id: str, record: SystemRecord, reason: str
 ) -> Answer:
-    """Commits a mark as a restore does, which no client has asked for.
-
-    Raises RequestError for what nobody could have set.
-    """
-    operation = system_records.operation_of(namespace, agent_id, mark)
+    """Commit a system record on behalf of the restore. Raises RequestError if it is invalid."""
+    operation = system_records.operation_of(namespace, agent_id, record)
     metadata = Metadata("statehoused restore", reason)
     transaction = Transaction(uuid.uuid4().bytes, 1, "", (operation,), metadata=metadata)
     encoded = check_transaction(transaction, frozenset([0]))
-    [answer] = append(store, codec.encode_submission(Submission(store.head.commit_ts, 0, encoded)))
-    return answer
+    [result] = append(store, codec.encode_submission(Submission(store.head.commit_ts, 0, encoded)))
+    return result
 
 
 def _copy(
@@ -293,8 +290,10 @@ def _copy(
     after_epoch: int,
 ) -> tuple[Head, int]:
     shutil.copytree(source / "state", directory.state, dirs_exist_ok=True)
-    if (source / OWN_AUTHORITY).exists():
-        shutil.copytree(source / OWN_AUTHORITY, directory.path / OWN_AUTHORITY, dirs_exist_ok=True)
+    if (source / OWN_CA_DIRECTORY).exists():
+        shutil.copytree(
+            source / OWN_CA_DIRECTORY, directory.path / OWN_CA_DIRECTORY, dirs_exist_ok=True
+        )
     installing = recovery.InstallMarker(directory.path, RealFiles())
     note = recovery.InstallMarker(source, RealFiles()).read()
     if note is not None:
@@ -308,11 +307,11 @@ def _copy(
         return store.head, store.origin.epoch
 
 
-def _copy_log(source: Path, folder: Path, applied: Position, without_log: bool) -> Journal:
-    """The log of a member in another folder; without it, an empty one after what is applied."""
+def _copy_log(source: Path, directory: Path, applied: Position, without_log: bool) -> Journal:
+    """Copy and open a member's log. With `without_log`, create an empty one after `applied`."""
     if not without_log:
-        shutil.copytree(source / "journal", folder, dirs_exist_ok=True)
-    journal = Journal.open(folder, RealFiles(), report=_ignore)
+        shutil.copytree(source / "journal", directory, dirs_exist_ok=True)
+    journal = Journal.open(directory, RealFiles(), report=_ignore)
     if without_log:
         journal.reset(*applied)
     return journal
@@ -320,7 +319,7 @@ def _copy_log(source: Path, folder: Path, applied: Position, without_log: bool) 
 
 @contextmanager
 def _locked(source: Path) -> Iterator[Identity]:
-    """The identity in a data directory, whose lock is held meanwhile; nothing is written."""
+    """Lock a data directory and yield its identity. Writes nothing."""
     try:
         lock = os.open(source / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -330,12 +329,13 @@ def _locked(source: Path) -> Iterator[Identity]:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         identity = directory.load()
         if identity is None or not identity.begun:
-            raise RecoveryError(f"{source} holds no state: its node never was a member")
+            raise RecoveryError(f"{source} holds no state: its node was never a member")
         yield identity
     except BlockingIOError:
         raise DirectoryInUseError(source, (source / LOCK_FILE).read_text().strip()) from None
     except FileNotFoundError as error:
-        raise RecoveryError(f"{source} is no data directory: {error.filename} is missing") from None
+        message = f"{source} is not a data directory: {error.filename} is missing"
+        raise RecoveryError(message) from None
     finally:
         directory.close()
 
@@ -343,22 +343,23 @@ def _locked(source: Path) -> Iterator[Identity]:
 def _check_target(source: Path, target: Path) -> None:
     here, there = source.resolve(), target.resolve()
     if here == there or here in there.parents or there in here.parents:
-        raise RecoveryError(f"{target} and {source} are one, or within each other; choose another")
+        raise RecoveryError(f"{target} and {source} overlap; choose another --data directory")
 
 
 def _check_free(target: Path) -> None:
-    """Raises RecoveryError if `target` holds more than what a killed process left there."""
+    """Raise RecoveryError unless `target` is empty, apart from an interrupted run's leftovers."""
     if (target / IDENTITY_FILE).exists():
         raise RecoveryError(
-            f"{target} is not empty; if this command made what is there, that is whole: start the "
-            "node. Else give the new cluster a directory of its own"
+            f"{target} is not empty. If an earlier run of this command created it, start the node; "
+            "otherwise choose an empty --data directory"
         )
     was_killed = (target / "journal" / _UNFINISHED).exists()
     for path in target.iterdir():
-        if path.name not in _OWN or (path.is_dir() and any(path.iterdir()) and not was_killed):
+        if path.name not in _LEFTOVERS or (
+            path.is_dir() and any(path.iterdir()) and not was_killed
+        ):
             raise RecoveryError(
-                f"{target} is not empty, it has {path.name}; give the new cluster a directory of "
-                "its own"
+                f"{target} is not empty: it contains {path.name}. Choose an empty --data directory"
             )
 
 
@@ -369,10 +370,10 @@ def _remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def check_room(target: Path, size_bytes: int) -> None:
-    """Raises RecoveryError if the disk of `target` has no room for this and a reserve."""
-    place = target.resolve()
-    parent = next(folder for folder in (place, *place.parents) if folder.exists())
+def check_free_space(target: Path, size_bytes: int) -> None:
+    """Raise RecoveryError unless the disk of `target` has space for this plus the reserve."""
+    resolved = target.resolve()
+    parent = next(directory for directory in (resolved, *resolved.parents) if directory.exists())
     needed = size_bytes + reserve_bytes_of(parent)
     free = shutil.disk_usage(parent).free
     if free < needed:
@@ -383,4 +384,4 @@ def check_room(target: Path, size_bytes: int) -> None:
 
 
 def _ignore(_line: str) -> None:
-    """The copy is repaired as every start repairs; the source shows it again."""
+    """Discard crash recovery messages: they concern only the copy."""

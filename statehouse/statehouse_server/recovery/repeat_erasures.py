@@ -1,4 +1,4 @@
-"""Erases from a restored history what was erased after its backup was taken."""
+"""Reapplies the erasures that happened after a restored backup was taken."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class PastErasure(Struct, frozen=True):
-    """An erasure as the SDK's `Erased.to_dict()` and `statehousectl -o json erase` give it."""
+    """An erasure, as output by `ErasureStatus.to_dict()` and `statehousectl -o json erase`."""
 
     namespace: str
     agent: str
@@ -51,8 +51,8 @@ def read_list(path: Path) -> list[PastErasure]:
             erasures.extend(_checked(msgspec.convert(entry, PastErasure)) for entry in entries)
         except (ValueError, msgspec.ValidationError) as error:
             raise RecoveryError(
-                f"{path} is no list of erasures: number {len(erasures) + 1} in it has a fault: "
-                f"{error}; it holds what `statehousectl -o json erase` wrote, or the "
+                f"{path} is not a valid list of erasures: entry {len(erasures) + 1} is invalid: "
+                f"{error}; expected the output of `statehousectl -o json erase`, or the "
                 "JSON of `erase(...).to_dict()`"
             ) from None
         text = text[end:].lstrip()
@@ -66,9 +66,9 @@ def _checked(erasure: PastErasure) -> PastErasure:
 
 
 def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
-    """Repeats the erasures that the restored history does not know.
+    """Repeat the erasures that are missing from the restored history.
 
-    Agents that began later are in no backup, so there is nothing to erase of them.
+    Agents created after the backup are skipped, because there is nothing to erase.
 
     Raises:
         RecoveryError: An erasure is not in the restored history although its commit_ts is.
@@ -80,15 +80,15 @@ def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
             if erasure.commit_ts <= last and not (
                 erasure.commit_ts > 0 and view.has_erasure(*commit)
             ):
-                raise _refused(
+                raise _erasure_error(
                     erasure,
                     f"in the backup that commit is not an erasure of {erasure.agent!r}, so it "
                     "comes from a history that an earlier restore replaced. Nothing was restored. "
                     "Remove the entry if it was repeated at that restore. Otherwise set its "
                     f"commit_ts to {last + 1}, which erases all matching values in the backup",
                 )
-    missing = (one for one in erasures if one.commit_ts > last)
-    for erasure in sorted(missing, key=lambda one: one.commit_ts):
+    missing = (entry for entry in erasures if entry.commit_ts > last)
+    for erasure in sorted(missing, key=lambda entry: entry.commit_ts):
         before = erasure.before if erasure.before <= last else 0
         _commit(store, erasure, Erasure(erasure.key, erasure.prefix, before))
         while store.head.erasures:
@@ -97,14 +97,16 @@ def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
             _commit(store, erasure, Removal())
 
 
-def _commit(store: StateStore, erasure: PastErasure, mark: SystemRecord) -> None:
+def _commit(store: StateStore, erasure: PastErasure, record: SystemRecord) -> None:
     try:
-        answer = commit_system_record(store, erasure.namespace, erasure.agent, mark, erasure.reason)
+        result = commit_system_record(
+            store, erasure.namespace, erasure.agent, record, erasure.reason
+        )
     except RequestError as error:
-        raise _refused(erasure, str(error)) from None
-    if isinstance(answer, Rejected) and answer.reason != Reason.AGENT_NOT_FOUND:
-        raise _refused(erasure, answer.message)
+        raise _erasure_error(erasure, str(error)) from None
+    if isinstance(result, Rejected) and result.reason != Reason.AGENT_NOT_FOUND:
+        raise _erasure_error(erasure, result.message)
 
 
-def _refused(erasure: PastErasure, why: str) -> RecoveryError:
-    return RecoveryError(f"the erasure at commit_ts {erasure.commit_ts}: {why}")
+def _erasure_error(erasure: PastErasure, reason: str) -> RecoveryError:
+    return RecoveryError(f"the erasure at commit_ts {erasure.commit_ts}: {reason}")

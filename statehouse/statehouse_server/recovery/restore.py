@@ -1,4 +1,4 @@
-"""Makes a cluster of one from a backup."""
+"""Restores a backup into a new single-node cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.force_new_cluster import (
     RecoveryError,
     commit_system_record,
-    found,
+    create_data_directory,
     take_over,
 )
 from statehouse_server.recovery.repeat_erasures import erase_again
@@ -49,31 +49,35 @@ def restore(
     after_epoch: int = 0,
     warn: Callable[[str], None] = lambda _line: None,
 ) -> NewCluster:
-    """Makes `target` the data directory of a new cluster's only member, with what a backup holds.
+    """Restore a backup into `target`, as the data directory of a single-node cluster.
 
-    at: the last commit to restore, or the time up to which; None: all of them.
-    erasures: done again where the restored history does not have them.
-    after_epoch: see `take_over`. warn: is called if the backup is labelled as stale.
-    Raises BackupError, RecoveryError, StoreOpenError or OSError; `target` is removed then.
+    Args:
+        at: The last commit or the time to restore up to. None restores everything.
+        erasures: Repeated if the restored history lacks them.
+        after_epoch: See `take_over`.
+        warn: Called if the backup is marked as stale.
+
+    Raises:
+        BackupError, RecoveryError, StoreOpenError, OSError: Nothing is left in `target`.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
     def fill(directory: DataDirectory) -> tuple[Head, int]:
-        folder = _unpacked(reader, directory.incoming / "backup")
-        rules = [] if at is None else rewind(folder, at)
+        database = _extract(reader, directory.incoming / "backup")
+        rules = [] if at is None else rewind(database, at)
         journal = Journal.open(directory.journal, RealFiles(), report=lambda _line: None)
         store = StateStore(directory.state, now_us=now_us)
         try:
-            store.install(folder)
+            store.install(database)
             journal.reset(*store.position())
             take_over(journal, store, member, reader.manifest.cluster_id, after_epoch)
             for namespace, rule in rules:
-                # `verify` takes nothing for trimmed that no rule was for.
-                answer = commit_system_record(
-                    store, namespace, "", rule, "it had trimmed what was restored"
+                # `verify` accepts trimmed history only if a retention rule covers it.
+                result = commit_system_record(
+                    store, namespace, "", rule, "this rule had trimmed the restored history"
                 )
-                if isinstance(answer, Rejected):
-                    raise RecoveryError(f"a retention rule cannot be recorded: {answer.message}")
+                if isinstance(result, Rejected):
+                    raise RecoveryError(f"a retention rule cannot be recorded: {result.message}")
             erase_again(store, erasures)
             journal.reset(*store.position())
             return store.head, store.origin.epoch
@@ -91,18 +95,18 @@ def restore(
         if reader.manifest.stale:
             warn(f"{backup} is {STALE}")
         size_bytes = sum(file.size_bytes for file in reader.manifest.files)
-        return found(target, member, size_bytes, fill)
+        return create_data_directory(target, member, size_bytes, fill)
 
 
-def _unpacked(reader: Reader, folder: Path) -> Path:
-    """Makes `folder` the database that a backup holds."""
+def _extract(reader: Reader, directory: Path) -> Path:
+    """Extract the backup's database into `directory`."""
     manifest = reader.manifest
-    folder.mkdir()
+    directory.mkdir()
     for file in manifest.files:
-        with (folder / file.name).open("xb") as out:
+        with (directory / file.name).open("xb") as out:
             for data in reader.read(file):
                 out.write(data)
-    head = read_state(folder)[0].head
+    head = read_state(directory)[0].head
     if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
-        raise BackupError(f"{reader.path} does not hold what it says; use another backup")
-    return folder
+        raise BackupError(f"{reader.path} does not match its manifest; use another backup")
+    return directory

@@ -40,7 +40,7 @@ class Counts(Protocol):
     def of_method(self, path: str) -> MethodCounts:
         """What counts the calls of this method, /package.Service/Name."""
 
-    def refuse_by_quota(self, name: str) -> None:
+    def count_quota_rejection(self, name: str) -> None:
         """Counts a call that was refused by this quota of a role."""
 
     def confirm_history(self) -> None:

@@ -62,7 +62,7 @@ class Verdict(Enum):
     """A peer differs, and no majority can have this node's history."""
 
 
-def judge(voters: int, peers: Sequence[PeerChain]) -> Verdict:
+def evaluate(voters: int, peers: Sequence[PeerChain]) -> Verdict:
     """Judges the peers that answered; `voters` counts all voters, this node included.
 
     A peer counts as agreeing only if it has reached the last commit at which another one differs.
@@ -126,7 +126,7 @@ class DivergenceCheck:
             return False
         peers = await self._ask_all(others, status.cluster_id)
         self._log_changes(peers)
-        verdict = judge(len(voters), peers)
+        verdict = evaluate(len(voters), peers)
         self._doubts = self._doubts + 1 if verdict is Verdict.DOUBTFUL else 0
         if verdict is Verdict.WRONG or self._doubts >= DOUBTS_MAX:
             self._backend.fail(divergence_of(status.name, len(voters), peers))

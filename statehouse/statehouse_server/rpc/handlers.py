@@ -18,7 +18,7 @@ import grpc
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.backpressure.calls import only_request
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
     from statehouse_proto.services import Method
 
-    from statehouse_server.rpc.auth.authentication import Guard
+    from statehouse_server.rpc.auth.authentication import AccessController
     from statehouse_server.rpc.auth.authorization import Caller
     from statehouse_server.rpc.backend import Counts, MethodCounts
     from statehouse_server.rpc.backpressure.request_budget import Inbox
@@ -55,13 +55,17 @@ class Handlers:
     """Makes the handlers of one node, whose requests and responses share its memory."""
 
     def __init__(
-        self, inbox: Inbox, outbox: Outbox, counts: Counts, guard: Guard | None = None
+        self,
+        inbox: Inbox,
+        outbox: Outbox,
+        counts: Counts,
+        controller: AccessController | None = None,
     ) -> None:
         """guard: judges all calls; None: everybody may do everything."""
         self._inbox = inbox
         self._outbox = outbox
         self._counts = counts
-        self._guard = guard
+        self._controller = controller
         self._delayed = 0
         self._expanding = asyncio.Lock()
 
@@ -100,7 +104,7 @@ class Handlers:
                     request = b""
                     response = await answering
                 encoded = _encoded(method, response)
-                if caller.is_judged:
+                if caller.is_restricted:
                     caller.spend_sent(len(encoded))
                 return encoded
             except Exception as error:
@@ -203,17 +207,17 @@ class Handlers:
 
     async def _caller(self, context: Context, method: Method, prefix: str) -> Caller:
         """Who makes a call, asked before it is read: requests of strangers take no memory."""
-        if self._guard is None:
-            return ANYBODY
+        if self._controller is None:
+            return UNRESTRICTED
         try:
-            return await self._guard.caller(context)
+            return await self._controller.caller(context)
         except Exception as error:
             failure = failure_of(method, error)
         return await refuse(context, failure, prefix)
 
     def _judge(self, caller: Caller, method: Method, request: Any) -> None:
-        if self._guard is not None:
-            self._guard.judge(caller, method.path, request)
+        if self._controller is not None:
+            self._controller.authorize(caller, method.path, request)
 
 
 def _is_endless(request: Any) -> bool:

@@ -25,8 +25,8 @@ from statehouse_proto.services import (
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, Guard
-from statehouse_server.rpc.auth.bootstrap_admin import FILE, FirstAdmin
+from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, AccessController
+from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
 from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.backpressure import request_budget, response_budget, sockets
 from statehouse_server.rpc.backpressure.calls import Calls
@@ -151,7 +151,7 @@ class RpcServer:
         self._inbox = Inbox(lambda: sockets.received_bytes(self._port), self._disconnect)
         self._outbox = Outbox(self._disconnect)
         self._tasks: list[asyncio.Task[None]] = []
-        self._guard: Guard | None = None
+        self._controller: AccessController | None = None
 
     def bind(self, host: str, port: int) -> int:
         """Binds the port, a free one for 0, and returns it; calls wait until `start`."""
@@ -171,7 +171,7 @@ class RpcServer:
 
         The certificate must be verified.
         """
-        return self._guard is not None and self._guard.knows(header, certificate)
+        return self._controller is not None and self._controller.knows(header, certificate)
 
     def _disconnect(self, client: str) -> None:
         sockets.disconnect(self._port, client)
@@ -194,20 +194,20 @@ class RpcServer:
         consistency_check_interval_s: seconds between history comparisons; 0 disables them.
         secure: the folder of this node's certificates, where the first admin's digest may be.
         max_stale_read_time_s: how long stale reads go on without a leader; 0: for ever.
-        ban: is told which certificates are revoked, as `AccessRules.banned` has them.
+        ban: is told which certificates are revoked, as `AccessRules.revoked` has them.
         """
         pacer = Pacer(backend.is_committing, self._outbox)
         reads = Reads(backend, pacer, now_us)
         followers = WatchHub(backend, pacer)
-        replays, guard = Replays(reads, followers), None
+        replays, controller = Replays(reads, followers), None
         state = StateService(reads, replays)
         route = LeaderRoute(backend, state, self._channels)
         if self._credentials is not None:
             about = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
-            guard = self._guard = Guard(backend, self._clients, *about)
-            self._channels.token = guard.node_token
-            self._start_job("bans", partial(_enforce_bans, guard, ban))
-        self._exchange = Exchange(reads, self._inbox, self._outbox, guard)
+            controller = self._controller = AccessController(backend, self._clients, *about)
+            self._channels.token = controller.node_token
+            self._start_job("bans", partial(_enforce_bans, controller, ban))
+        self._exchange = Exchange(reads, self._inbox, self._outbox, controller)
         gateway = V1Gateway(
             backend,
             route,
@@ -217,7 +217,7 @@ class RpcServer:
         )
         self._health = Health(backend)
         await self._health.refresh()
-        make = Handlers(self._inbox, self._outbox, backend.counts, guard)
+        make = Handlers(self._inbox, self._outbox, backend.counts, controller)
         cluster = ClusterService(backend, pacer, version, git_sha)
         history = history_handlers(make, HistoryService(reads), RecentActivity(reads))
         self._server.add_generic_rpc_handlers(
@@ -230,7 +230,7 @@ class RpcServer:
             )
         )
         health_pb2_grpc.add_HealthServicer_to_server(self._health.servicer, self._server)
-        if guard is None:
+        if controller is None:
             # Reflection cannot check who calls it.
             reflection.enable_server_reflection(
                 (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
@@ -248,7 +248,7 @@ class RpcServer:
             "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._outbox.sweep)
         )
         if secure is not None and self._clients == TOKENS:
-            first = FirstAdmin(backend, secure / FILE, lambda: os.urandom(16))
+            first = BootstrapAdmin(backend, secure / FILE, lambda: os.urandom(16))
             self._start_job("first admin", first.run)
         if consistency_check_interval_s:
             divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
@@ -301,11 +301,11 @@ async def _every(interval_s: float, sweep: Callable[[], None]) -> None:
 
 
 async def _enforce_bans(
-    guard: Guard, ban: Callable[[Collection[str], Mapping[str, int]], None]
+    controller: AccessController, ban: Callable[[Collection[str], Mapping[str, int]], None]
 ) -> None:
     while True:
         await asyncio.sleep(_BANS_INTERVAL_S)
-        ban(*guard.rules().banned)
+        ban(*controller.rules().revoked)
 
 
 async def _keep_files(port: int) -> None:

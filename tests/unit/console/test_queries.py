@@ -12,8 +12,8 @@ from tests.helpers.served_node import rule, run, serving
 
 
 def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
-    monkeypatch.setattr(retention, "_LOOK_S", 0.01)
-    monkeypatch.setattr(retention, "_REST_AFTER_JUMP_S", 0.0)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
     ahead_us = 0
 
     async def scenario():

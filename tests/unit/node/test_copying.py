@@ -79,7 +79,7 @@ def test_a_copy_ends_when_its_reader_goes_or_it_is_aborted(tmp_path):
                     stream.cancel()
                 else:
                     remove_copies(node.node._settings, list_copies(node.node._settings))
-                    with pytest.raises(grpc.aio.AioRpcError, match="the copy was aborted"):
+                    with pytest.raises(grpc.aio.AioRpcError, match="the backup was aborted"):
                         await drain(stream)
                 await no_copies(tmp_path)
 

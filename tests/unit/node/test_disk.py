@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from statehouse_cluster.interfaces import Member, MemberStatus, Role, Status
 from statehouse_server.core import limits
-from statehouse_server.node.disk import reserve_bytes_of, shortage_of
+from statehouse_server.node.disk import disk_pressure, reserve_bytes_of
 
 
 def status(full, silent=(), names=("n1", "n2", "n3")):
@@ -26,7 +26,7 @@ def status(full, silent=(), names=("n1", "n2", "n3")):
 
 @pytest.mark.parametrize("full", [(), ("n2",), ("n3",)])
 def test_writes_go_on_while_the_leader_and_a_majority_have_room(full):
-    assert shortage_of(status(full)) is None
+    assert disk_pressure(status(full)) is None
 
 
 @pytest.mark.parametrize(
@@ -41,12 +41,12 @@ def test_writes_go_on_while_the_leader_and_a_majority_have_room(full):
     ],
 )
 def test_else_a_member_with_room_leads_if_that_helps(full, silent, successor):
-    assert shortage_of(status(full, silent)) == (full, successor)
+    assert disk_pressure(status(full, silent)) == (full, successor)
 
 
 def test_a_node_alone_needs_its_own_room():
-    assert shortage_of(status((), names=("n1",))) is None
-    assert shortage_of(status(("n1",), names=("n1",))) == (("n1",), "")
+    assert disk_pressure(status((), names=("n1",))) is None
+    assert disk_pressure(status(("n1",), names=("n1",))) == (("n1",), "")
 
 
 def test_the_reserve_grows_with_the_disk_within_bounds(tmp_path, monkeypatch):

@@ -77,7 +77,7 @@ def test_the_clock_of_a_leader_must_be_near_those_of_a_majority():
     assert clock_fault("n1", VOTERS, {"n2": 4.9, "n3": -3600.0}) == ""
     assert clock_fault("n1", ["n1"], {}) == ""
     fault = clock_fault("n1", VOTERS, {"n2": -7.25})
-    assert "n2 is -7.2 s away, n3 does not answer" in fault
+    assert "n2 is -7.2 s away, n3 does not respond" in fault
 
 
 DAY_S = 86_400.0
@@ -176,7 +176,7 @@ def test_a_node_that_was_suspended_gives_a_holder_the_whole_ttl_again(tmp_path):
 def test_each_lease_wakes_those_who_wait_for_it(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            endings, key = served.node._endings, latest_key("ns", "a", LEASE + "lock")
+            endings, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
             await served.commit(taken("a", "lock", 60))
             first = asyncio.ensure_future(endings.wait_for_end(key, 5))
             await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.node.checkpoint import copy_state
-from statehouse_server.node.erasure import Erasing
+from statehouse_server.node.erasure import ErasureWorker
 from statehouse_server.node.waiting import start_work
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.database import Database
@@ -80,7 +80,9 @@ class Follower:
     def start(self):
         self.store = StateStore(self.directory / "state", now_us=lambda: START_US)
         consensus = SimpleNamespace(erase_log=lambda _index: None, status=lambda: self)
-        self.advance = Erasing(None, _settings(self.directory), self.store, consensus)._advance
+        self.advance = ErasureWorker(
+            None, _settings(self.directory), self.store, consensus
+        )._advance
 
     def apply(self, operation):
         position = Position(self.store.position().index + 1, 1)
@@ -207,7 +209,7 @@ def test_a_backup_delays_the_confirmation_unless_it_stalls(
                     follower.advance()
                     assert not follower.store.erased_through
 
-    with pytest.raises(RequestError, match="it had stalled") if pause_s > 60 else nullcontext():
+    with pytest.raises(RequestError, match="it stalled") if pause_s > 60 else nullcontext():
         asyncio.run(back_up())
     follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)
@@ -257,7 +259,7 @@ def _erasing(store, folder, erase_log):
         erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
     node = SimpleNamespace(leads=lambda: False, fail=faults.append)
-    erasing = Erasing(node, _settings(folder), store, consensus)
+    erasing = ErasureWorker(node, _settings(folder), store, consensus)
     return start_work(erasing.clear_disk(), node.fail), faults
 
 

@@ -126,12 +126,12 @@ def test_a_copy_that_breaks_off_leaves_nothing(tmp_path, monkeypatch):
 def test_what_is_not_safe_is_refused_in_words(tmp_path, monkeypatch):
     source = make_member(tmp_path / "n2")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(RecoveryError, match=r"is no data directory: .*journal is missing"):
+    with pytest.raises(RecoveryError, match=r"is not a data directory: .*journal is missing"):
         examine(tmp_path / "empty")
     with pytest.raises(RecoveryError, match="was removed from cluster old"):
         examine(make_member(tmp_path / "removed", removed="n2"))
     for target in (source, source / "new", tmp_path):
-        with pytest.raises(RecoveryError, match="within each other"):
+        with pytest.raises(RecoveryError, match="overlap"):
             make_cluster(source, target, **PLACE)
     with pytest.raises(RecoveryError, match="is not empty"):
         make_cluster(source, tmp_path / "removed", **PLACE)
@@ -151,7 +151,7 @@ def test_a_cluster_that_cannot_be_asked_does_not_count_as_lost(monkeypatch):
             Member(name, name, at, "") for name, at in zip("abc", (NOWHERE, *there), strict=True)
         ]
         with pytest.raises(
-            RecoveryError, match=r"may be alive: somebody listens for b at .*--certs-dir"
+            RecoveryError, match=r"may be alive: a process is listening for b at .*--certs-dir"
         ):
             check_lost(SimpleNamespace(identity=identity, members=members), None)
         members[2] = Member("c", "c", NOWHERE, "")

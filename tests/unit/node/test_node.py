@@ -49,7 +49,7 @@ def test_a_view_holds_what_was_committed_before_it_was_asked_for(tmp_path):
 
 
 def test_a_node_is_committing_until_a_moment_after_the_last_commit(tmp_path, monkeypatch):
-    monkeypatch.setattr(waiting, "_MOMENT_S", 3600)
+    monkeypatch.setattr(waiting, "_BUSY_GRACE_S", 3600)
 
     async def scenario():
         async with serving(tmp_path) as served:
@@ -71,7 +71,7 @@ def test_long_reads_do_not_rest_for_steps_of_trimming(tmp_path):
         async with serving(tmp_path) as served:
             step = asyncio.ensure_future(served.node.commit(Submission(0, 0, b"", trims=True)))
             await asyncio.sleep(0)
-            assert served.node.under_way.count == 1
+            assert served.node.in_flight.count == 1
             assert not served.node.is_committing()
             await step
             assert not served.node.is_committing()
@@ -269,7 +269,7 @@ def test_draining_waits_for_what_is_under_way_but_not_for_ever(tmp_path, monkeyp
             served.consensus.release()
             await drain
             assert (await commit).commit_ts == 1
-            await served.node.hand_over(1)
+            await served.node.shutdown(1)
             assert served.consensus.stopped
 
     async def impatient():
@@ -321,7 +321,7 @@ def test_a_read_at_a_time_waits_for_commits_that_may_still_get_that_time(tmp_pat
             committed = await served.node.commit(submission())
             consensus = served.consensus
             consensus.hold = True
-            under_way = asyncio.create_task(served.node.commit(submission(2)))
+            in_flight = asyncio.create_task(served.node.commit(submission(2)))
             await asyncio.sleep(0)
             barriers, now_us = consensus.barriers, committed.committed_at_us + 10**9
             past = asyncio.create_task(served.node.view(stale=False, through_us=1))
@@ -333,6 +333,6 @@ def test_a_read_at_a_time_waits_for_commits_that_may_still_get_that_time(tmp_pat
             consensus.release()
             for view in await asyncio.gather(past, now):
                 view.close()
-            await under_way
+            await in_flight
 
     run(scenario)

@@ -10,7 +10,7 @@ from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import limits
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.system_records import Rule
-from statehouse_server.node.reclaiming import Reclaiming, is_due
+from statehouse_server.node.reclaiming import SpaceReclaimer, is_due
 from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
@@ -60,7 +60,7 @@ def trimmed_store(directory):
 def reclaiming(directory, store, reserve_bytes):
     paths = SimpleNamespace(path=directory, outgoing=directory / "out", incoming=directory / "in")
     bounds = SimpleNamespace(disk_reserve_bytes=reserve_bytes)
-    return Reclaiming(SimpleNamespace(directory=paths, bounds=bounds), store)
+    return SpaceReclaimer(SimpleNamespace(directory=paths, bounds=bounds), store)
 
 
 def table_bytes(directory):

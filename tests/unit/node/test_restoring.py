@@ -149,7 +149,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
     head = restore(backup, killed, **PLACE).head
     assert head.commit_ts == 4
-    with pytest.raises(RecoveryError, match="if this command made what is there"):
+    with pytest.raises(RecoveryError, match="an earlier run of this command"):
         restore(backup, killed, **PLACE)
 
 
@@ -160,7 +160,7 @@ def test_what_a_kill_left_in_the_first_moment_is_used_and_never_what_somebody_pu
     DataDirectory.open(new).close()
     (new / "secure").mkdir()
     (new / "secure" / "mine").write_text("precious")
-    with pytest.raises(RecoveryError, match="is not empty, it has secure"):
+    with pytest.raises(RecoveryError, match="is not empty: it contains secure"):
         restore(backup, new, **PLACE)
     shutil.rmtree(new / "secure")
     assert restore(backup, new, **PLACE).head.commit_ts == 4
@@ -241,8 +241,8 @@ def faults(store):
 @pytest.mark.parametrize(
     ("text", "fault"),
     [
-        ("support", "number 1 in it has a fault"),
-        ('{"namespace": "default", "agent": "a", "commit_ts": 1} {}', "number 2 in it has a fault"),
+        ("support", "entry 1 is invalid"),
+        ('{"namespace": "default", "agent": "a", "commit_ts": 1} {}', "entry 2 is invalid"),
         ('{"namespace": "default", "agent": "a", "commit_ts": "5"}', "number 1.*commit_ts"),
     ],
 )

@@ -45,10 +45,10 @@ def test_a_running_node_trims_and_gives_the_space_back(tmp_path, monkeypatch):
 
 
 async def _trim_on_a_running_node(tmp_path, monkeypatch):
-    monkeypatch.setattr(retention, "_LOOK_S", 0.01)
-    monkeypatch.setattr(reclaiming, "_LOOK_S", 0.01)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(reclaiming, "_POLL_S", 0.01)
     monkeypatch.setattr(reclaiming, "is_due", lambda *_, **__: True)
-    monkeypatch.setattr(retention, "_REST_AFTER_JUMP_S", 0.0)
+    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
     ahead_us = 0
 
     def now_us():
@@ -105,9 +105,9 @@ def test_a_leader_whose_clock_is_off_trims_nothing(tmp_path, monkeypatch):
 
 
 async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
-    monkeypatch.setattr(retention, "_LOOK_S", 0.01)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
     async with serving(tmp_path) as served:
-        endings = served.node._retention._endings
+        endings = served.node._retention._expiry
         looked = asyncio.Event()
 
         def clock_fault():

@@ -7,7 +7,7 @@ import pytest
 from statehouse_cluster.interfaces import NotLeaderError, Outcome
 from statehouse_server.core import limits
 from statehouse_server.node.monitoring.counters import Counts, Histogram
-from statehouse_server.node.waiting import Barriers, CommitsUnderWay, Notifier, NotifyingMachine
+from statehouse_server.node.waiting import Barriers, CommitsInFlight, Notifier, NotifyingMachine
 
 
 def test_a_waiter_whose_condition_holds_does_not_wait():
@@ -166,7 +166,7 @@ def ignore(_outcome):
 def test_commits_are_bounded_by_number_and_by_bytes_but_one_always_fits(monkeypatch):
     monkeypatch.setattr(limits, "QUEUE_TRANSACTIONS_MAX", 3)
     monkeypatch.setattr(limits, "QUEUE_BYTES_MAX", 100)
-    commits = CommitsUnderWay(Counts())
+    commits = CommitsInFlight(Counts())
     large = commits.add(ignore, 1000, 0.0)
     assert commits.add(ignore, 1, 0.0) is None
     commits.end([(large, None)])
@@ -180,7 +180,7 @@ def test_commits_are_bounded_by_number_and_by_bytes_but_one_always_fits(monkeypa
 
 def test_a_wait_for_earlier_commits_does_not_wait_for_later_ones():
     async def scenario():
-        commits = CommitsUnderWay(Counts())
+        commits = CommitsInFlight(Counts())
         await commits.wait_for_earlier()
         first, second = commits.add(ignore, 1, 0.0), commits.add(ignore, 1, 0.0)
         waits = [asyncio.create_task(commits.wait_for_earlier())]

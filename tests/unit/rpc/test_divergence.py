@@ -14,8 +14,8 @@ from statehouse_server.rpc.divergence import (
     DivergenceCheck,
     PeerChain,
     Verdict,
+    evaluate,
     divergence_of,
-    judge,
 )
 from statehouse_server.status import Phase
 
@@ -220,15 +220,15 @@ def differs(name="n3", commit_ts=10):
     ],
 )
 def test_a_node_goes_on_only_with_a_majority_when_somebody_differs(voters, told, verdict):
-    assert judge(voters, told) is verdict
+    assert evaluate(voters, told) is verdict
 
 
 def test_who_lags_behind_the_difference_confirms_nothing():
-    assert judge(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.DOUBTFUL
-    assert judge(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
+    assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.DOUBTFUL
+    assert evaluate(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
     # It agrees as far as the one, but the other was found further on.
     told = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
-    assert judge(5, told) is Verdict.DOUBTFUL
+    assert evaluate(5, told) is Verdict.DOUBTFUL
 
 
 def test_of_a_sound_majority_none_ever_stops_and_who_is_wrong_always_does():
@@ -241,9 +241,9 @@ def test_of_a_sound_majority_none_ever_stops_and_who_is_wrong_always_does():
             for number, one in enumerate(ones, 2)
             if one != "silent" and (number <= 3 or one == "told")
         ]
-        assert judge(5, right) is not Verdict.WRONG
+        assert evaluate(5, right) is not Verdict.WRONG
     everybody = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
-    assert judge(5, everybody) is Verdict.WRONG
+    assert evaluate(5, everybody) is Verdict.WRONG
 
 
 def test_the_fault_names_the_place_both_hashes_who_differs_and_what_to_do():

@@ -31,7 +31,7 @@ def test_who_is_beyond_a_quota_hears_it_only_when_something_is_left():
 def test_a_list_beyond_a_quota_is_refused_as_late_as_a_read():
     async def scenario():
         beyond = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
-        guard = Mock(caller=AsyncMock(), judge=Mock(side_effect=beyond))
+        guard = Mock(caller=AsyncMock(), authorize=Mock(side_effect=beyond))
         handlers = Handlers(Mock(), Mock(), Counts(), guard)
         aborted = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=aborted, read=AsyncMock(return_value=b""))
@@ -47,13 +47,13 @@ def test_a_list_beyond_a_quota_is_refused_as_late_as_a_read():
 
 def test_requests_that_grow_when_they_are_decoded_are_answered_one_at_a_time():
     async def scenario():
-        under_way = []
+        in_flight = []
 
         async def answer(request):
-            under_way.append(request)
-            assert len(under_way) == 1
+            in_flight.append(request)
+            assert len(in_flight) == 1
             await asyncio.sleep(0)
-            under_way.remove(request)
+            in_flight.remove(request)
             return method.response()
 
         method = methods(V1_SERVICE)["Write"]

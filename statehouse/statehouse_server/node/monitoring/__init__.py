@@ -1,1 +1,1 @@
-"""Shows a node to monitoring: counts, metrics, and the HTTP port of probes and Prometheus."""
+"""Monitoring: counters, Prometheus metrics and health probes."""

@@ -109,7 +109,7 @@ class Counts:
         method = path.rpartition(".")[2]
         return self.methods.setdefault(method, MethodCounts(method))
 
-    def refuse_by_quota(self, name: str) -> None:
+    def count_quota_rejection(self, name: str) -> None:
         """Count a call rejected by the named quota."""
         self.quota_refusals[name] += 1
 
@@ -122,9 +122,9 @@ class Counts:
         self.commit_durations.observe_since(all_started_s)
         self.commits[COMMITTED] += len(all_started_s) - len(errors)
         for error in errors:
-            self.refuse_commit(error)
+            self.count_failed_commit(error)
 
-    def refuse_commit(self, error: Exception) -> None:
+    def count_failed_commit(self, error: Exception) -> None:
         """Count a failed commit."""
         reason = error.reason if isinstance(error, RequestError) else Reason.INTERNAL
         name = outcome_of(reason)

@@ -1,7 +1,7 @@
-"""Answers the HTTP requests of probes and Prometheus; hostile clients cost the node little.
+"""A minimal HTTP server for probes and metrics, hardened against slow or hostile clients.
 
-One request a connection, 8 KiB at most, 5 s at most. When too many connections are open, the oldest
-gives way: a probe is answered within milliseconds, so only stuck clients stay that long.
+Each connection gets one request, of at most 8 KiB and 5 s. At the connection limit the oldest is
+evicted: a probe takes milliseconds, so only stuck clients stay that long.
 """
 
 from __future__ import annotations
@@ -33,36 +33,37 @@ class Page(NamedTuple):
 
 
 Pages = Mapping[str, Callable[[], Page]]
-"""What answers each path; it runs on the event loop and must not block."""
+"""The handler for each path. Handlers run on the event loop and must not block."""
 
 
 Admits = Callable[[str, bytes], bool]
-"""Whether a client may see what is not for everybody.
+"""Authenticates a client for the endpoints that are not public.
 
-It gets the header `authorization`, and the client's certificate in PEM, which is verified; each may
-be empty.
+Receives the `authorization` header and the verified client certificate in PEM. Either may be empty.
 """
 
 
 class HttpServer:
-    """An HTTP port with a few pages; `bind` makes it, `start` opens it."""
+    """An HTTP server with a few fixed endpoints. Call `bind`, then `start`."""
 
     def __init__(
         self, encryption: Callable[[], ssl.SSLContext] | None = None, admits: Admits | None = None
     ) -> None:
-        """encryption: returns the context that counts now; None: whoever asks is answered plainly.
+        """Create the server.
 
-        admits: says who sees the pages that are not open; None: everybody.
+        Args:
+            encryption: Returns the current TLS context. None serves plain HTTP.
+            admits: Authenticates clients. None makes all endpoints public.
         """
         self._encryption = encryption
         self._admits = admits
         self._open: Collection[str] = ()
         self._pages: Pages = {}
         self._writers: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
-        """Of the open connections with their deadlines, the oldest first."""
+        """Open connections and their deadlines, oldest first."""
 
     async def bind(self, host: str, port: int) -> int:
-        """Takes the port, a free one for 0, and returns it; raises OSError."""
+        """Bind the port (0 picks a free one) and return it. Raises OSError."""
         self._server = await asyncio.start_server(
             self._serve,
             host,
@@ -75,10 +76,7 @@ class HttpServer:
         return bound
 
     async def start(self, pages: Pages, open_to_all: Collection[str] = ()) -> None:
-        """Accepts connections from now on.
-
-        open_to_all: the paths that everybody may see.
-        """
+        """Start accepting connections. The paths in `open_to_all` need no authentication."""
         self._pages, self._open = pages, open_to_all
         await self._server.start_serving()
 
@@ -89,7 +87,7 @@ class HttpServer:
             self._end_oldest()
 
     def _end_oldest(self) -> None:
-        """Ends a connection as if its time were over; in a handshake, `abort` would fail."""
+        """Close a connection by expiring its deadline; `abort` would fail during a handshake."""
         deadline = self._writers.pop(next(iter(self._writers)))
         if not deadline.expired():
             deadline.reschedule(0)
@@ -101,10 +99,10 @@ class HttpServer:
             async with asyncio.timeout(REQUEST_TIME_S_MAX) as deadline:
                 self._writers[writer] = deadline
                 if self._encryption is not None:
-                    # Only here: who is slow to shake hands must count as a connection, too.
+                    # Started here, so that slow handshakes count towards the connection limit.
                     await writer.start_tls(self._encryption())
                 request = await reader.readuntil(b"\r\n\r\n")
-                # Else `drain` returns before the client has taken the response.
+                # Otherwise `drain` returns before the response has been sent.
                 writer.transport.set_write_buffer_limits(high=0)
                 writer.write(self._response(request, writer))
                 await writer.drain()
@@ -126,14 +124,15 @@ class HttpServer:
     def _response(self, request: bytes, writer: asyncio.StreamWriter) -> bytes:
         match = _REQUEST_LINE.match(request)
         if match is None:
-            return _encoded(Page(HTTPStatus.BAD_REQUEST, "this is no HTTP/1.1 request\n"))
+            return _encoded(Page(HTTPStatus.BAD_REQUEST, "not a valid HTTP/1.1 request\n"))
         method, path = match[1], match[2].decode("latin-1")
         if method not in (b"GET", b"HEAD"):
-            page = Page(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered\n")
+            page = Page(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are supported\n")
         elif path not in self._pages:
-            page = Page(HTTPStatus.NOT_FOUND, f"there is only {', '.join(self._pages)}\n")
+            page = Page(HTTPStatus.NOT_FOUND, f"not found; try {', '.join(self._pages)}\n")
         elif path not in self._open and not self._is_admitted(request, writer):
-            page = Page(HTTPStatus.UNAUTHORIZED, "show a token, or a certificate, that counts\n")
+            text = "authentication required: send a valid bearer token or client certificate\n"
+            page = Page(HTTPStatus.UNAUTHORIZED, text)
         else:
             page = self._page(path)
         return _encoded(page, has_body=method != b"HEAD")
@@ -142,8 +141,8 @@ class HttpServer:
         try:
             return self._pages[path]()
         except Exception as error:
-            _log.error("A page failed", cause=error, path=path)
-            return Page(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of this node has the cause\n")
+            _log.error("HTTP handler failed", cause=error, path=path)
+            return Page(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the node's log\n")
 
 
 def _encoded(page: Page, *, has_body: bool = True) -> bytes:

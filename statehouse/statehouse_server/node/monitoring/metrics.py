@@ -238,7 +238,7 @@ METRICS: Final = (
     Metric(
         "statehouse_history_confirmed_age_seconds",
         "gauge",
-        "Time since a quorum confirmed this node's history hash. See `consistency_check_interval_s`.",
+        "Time since a quorum confirmed the history hash. See `consistency_check_interval_s`.",
         _history_confirmed,
     ),
     Metric(

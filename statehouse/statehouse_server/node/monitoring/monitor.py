@@ -91,7 +91,7 @@ class Monitor:
         data = ScrapeData(
             status=self._node.status(),
             counts=self._node.counts,
-            commits_in_flight=self._node.under_way.count,
+            commits_in_flight=self._node.in_flight.count,
             journal_syncs=self._files.journal_syncs,
             disk_reserve_bytes=self._disk_reserve_bytes,
             version=version,

@@ -1,1 +1,1 @@
-"""Knows who clients are, and judges what they may do."""
+"""Authentication, role-based access control (RBAC) and quotas."""

@@ -1,7 +1,7 @@
-"""Recognises clients, and judges each call by the rules that hold now.
+"""Authenticates clients, and authorizes each call against the current rules.
 
-A linearizable read is judged again once its state is known to be the latest, so that nobody reads
-by a right whose end was acknowledged before. Open streams are judged with each message.
+A linearizable read is authorized again after its read barrier, so that it cannot use a permission
+whose revocation was already acknowledged. Open streams are authorized again with each message.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ _COMMITS: Final = {
     methods(service)[name].path
     for service, name in ((STATE_SERVICE, "Commit"), (STATE_SERVICE, "Exchange"))
 }
-"""These count as no read; the calls within an exchange are counted one by one."""
-_OF_LEADER: Final = _COMMITS | {
+"""These do not count as reads. The calls inside an exchange are counted individually."""
+_LEADER_ONLY: Final = _COMMITS | {
     methods(service)[name].path
     for service, name in (
         (STATE_SERVICE, "WaitForLease"),
@@ -57,15 +57,15 @@ _OF_LEADER: Final = _COMMITS | {
         (CLUSTER_SERVICE, "TransferLeadership"),
     )
 }
-"""What only a leader answers, beside reads that are not stale."""
+"""Methods that only the leader serves, in addition to linearizable reads."""
 _STALE: Final = common_pb2.CONSISTENCY_STALE
-_DENIALS_A_SECOND_MAX: Final = 20
-_LEARN_S: Final = 0.5
-"""Shorter than clients wait for one node."""
+_DENIALS_PER_SECOND_MAX: Final = 20
+_CATCH_UP_S: Final = 0.5
+"""Shorter than the time a client waits for one node."""
 
 
-class Guard:
-    """The rules of access of one node."""
+class AccessController:
+    """Enforces the access rules on one node."""
 
     def __init__(
         self,
@@ -76,11 +76,13 @@ class Guard:
         max_stale_read_time_s: float = 0,
         owner_of: OwnerOf | None = None,
     ) -> None:
-        """clients: how they prove who they are, by CERTIFICATES or TOKENS.
+        """Create the access controller.
 
-        last_commit_ts: asks the leader for the last commit, or a later one.
-        max_stale_read_time_s: how long stale reads go on without a leader; 0: for ever.
-        owner_of: says whose a certificate is, if not by names of this product.
+        Args:
+            clients: How clients authenticate: CERTIFICATES or TOKENS.
+            last_commit_ts: Asks the leader for the last commit, or a later one.
+            max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
+            owner_of: Maps certificate names to an owner, if they are not the default names.
         """
         self._max_stale_read_time_s = max_stale_read_time_s
         self.owners = Owners(owner_of)
@@ -92,9 +94,9 @@ class Guard:
         self.known_rules = AccessRules(access.Access())
         """What `rules` returned last."""
         self._last_commit_ts = last_commit_ts
-        self._asking = asyncio.Lock()
-        self._answer = -math.inf, 0
-        """When the leader was asked last, and what it said."""
+        self._query_lock = asyncio.Lock()
+        self._last_query = -math.inf, 0
+        """When the leader was last queried, and the commit_ts it returned."""
 
     def rules(self) -> AccessRules:
         """The rules as this node has applied them; the same object until they change."""
@@ -104,13 +106,13 @@ class Guard:
         return self.known_rules
 
     def node_token(self) -> str:
-        """What this node shows to another one; empty: its certificate is enough."""
+        """The token this node sends to other nodes. Empty if its certificate is sufficient."""
         return self.rules().node_token if self._by_token else ""
 
-    def judge(self, caller: Caller, path: str, request: Any) -> None:
-        """Refuses a call that the caller may not make; raises RequestError.
+    def authorize(self, caller: Caller, path: str, request: Any) -> None:
+        """Raise RequestError unless the caller may make this call.
 
-        request: None for a stream of calls, which are judged one by one.
+        `request` is None for a stream of calls, which are authorized individually.
         """
         is_stale = getattr(request, "consistency", None) == _STALE
         if is_stale:
@@ -120,42 +122,42 @@ class Guard:
             if path not in _COMMITS:
                 caller.spend_read()
         except RequestError:
-            if not is_stale and (hasattr(request, "consistency") or path in _OF_LEADER):
-                # The leader answers it, and may know a newer rule that allows it.
+            if not is_stale and (hasattr(request, "consistency") or path in _LEADER_ONLY):
+                # Redirect to the leader, which may have a newer rule that allows the call.
                 self.backend.require_leading()
             raise
 
     def require_recent_rules(self) -> None:
-        """Refuses stale reads if a revocation may not have arrived here; raises RequestError."""
+        """Raise RequestError for a stale read if this node may have missed a revocation."""
         bound_s, silent_s = self._max_stale_read_time_s, self.backend.leader_silent_s()
         if 0 < bound_s < silent_s and self.rules().exist:
             since = "since its start" if silent_s == math.inf else f"for {silent_s:.0f} s"
             raise RequestError(
                 Reason.NOT_READY,
-                f"this node has heard no leader {since}, and may not know who lost the right to "
-                "read; ask another node, or connect this one to the others again",
+                f"this node has had no contact with a leader {since}, and may have missed revoked "
+                "permissions; use another node, or reconnect this one to the cluster",
             )
 
     def knows(self, header: str, certificate: bytes) -> bool:
-        """Whether somebody has a token or a verified certificate that counts now."""
+        """Whether the token or the verified certificate is currently valid."""
         rules = self.rules()
-        rights, ends_at_us = rules.of_token(digest_of(header.removeprefix(SCHEME)))
-        if rights is not None and not 0 < ends_at_us <= self.now_us():
+        permissions, ends_at_us = rules.of_token(digest_of(header.removeprefix(SCHEME)))
+        if permissions is not None and not 0 < ends_at_us <= self.now_us():
             return True
-        owner, serial, began_s = self.owners.facts_of(certificate)
+        owner, serial, began_s = self.owners.parse_certificate(certificate)
         name = owner.removeprefix("user/")
-        return bool(name) and self._knows(name) and not rules.bans(owner, serial, began_s)
+        return bool(name) and self._knows(name) and not rules.is_revoked(owner, serial, began_s)
 
     def _known_client(self, context: Context) -> KnownCaller | None:
-        """Who makes the call, if the present rules have judged this token before, as mostly."""
+        """The fast path: return the caller if the current rules have already accepted its token."""
         clients = self.rules().clients
         for name, value in context.invocation_metadata() or () if clients else ():
             if name == HEADER and value in clients:
-                return KnownCaller(self, context, header=value, rights=clients[value])
+                return KnownCaller(self, context, header=value, permissions=clients[value])
         return None
 
     async def caller(self, context: Context) -> Caller:
-        """Who makes a call; raises RequestError if nobody can tell."""
+        """Authenticate a call. Raises RequestError on failure."""
         known = self._known_client(context)
         if known is not None:
             return known
@@ -164,67 +166,67 @@ class Guard:
             if not owner:
                 raise RequestError(
                     Reason.NOT_AUTHENTICATED,
-                    "the certificate of this client names no user: it needs the URI "
-                    "statehouse://user/NAME, or what the setting `cert_name_patterns` says",
+                    "the client certificate does not identify a user: it needs the URI "
+                    "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
                 )
             caller = KnownCaller(self, context, user_of(owner, header_of(context, FOR_USER)))
             if not self._knows(caller.user):
-                await self._learn_rules()
+                await self._catch_up()
             return caller
         caller = KnownCaller(self, context, header=header_of(context, HEADER))
         if not self.rules().has_token(caller.digest):
-            await self._learn_rules()
+            await self._catch_up()
         if not self.rules().exist:
             raise RequestError(
                 Reason.NOT_READY,
-                "this cluster has no users yet; the first comes with the file first-admin in the "
-                "folder of a node's certificate: see `statehousectl cert admin`",
+                "this cluster has no users yet; the first is created from the file first-admin in "
+                "a node's certificate directory: see `statehousectl cert admin`",
             )
-        caller.rights()
+        caller.permissions()
         return caller
 
     def _knows(self, user: str) -> bool:
         rules = self.rules()
         return not rules.exist or bool(rules.of_user(user)) or user.startswith(f"{NODE}/")
 
-    async def _learn_rules(self) -> None:
-        """Returns once this node has every rule that counted when it was asked.
+    async def _catch_up(self) -> None:
+        """Wait until this node has applied every rule that was committed before this call.
 
-        Raises NOT_READY if that takes long: until then this node cannot tell who is no user.
+        Raises NOT_READY on timeout, because until then an unknown user may simply be new.
         """
         if self.backend.leads():
             return
         clock = asyncio.get_running_loop().time
         asked_at_s = clock()
         try:
-            async with asyncio.timeout(_LEARN_S):
-                async with self._asking:
-                    # All who came before a question share its answer: strangers cost the leader
-                    # no more than one at a time.
-                    if self._answer[0] <= asked_at_s:
-                        self._answer = clock(), await self._last_commit_ts()
-                    _, last = self._answer
+            async with asyncio.timeout(_CATCH_UP_S):
+                async with self._query_lock:
+                    # Callers that arrived before a query share its result, so unauthenticated
+                    # clients cause at most one query to the leader at a time.
+                    if self._last_query[0] <= asked_at_s:
+                        self._last_query = clock(), await self._last_commit_ts()
+                    _, last = self._last_query
                 await self.backend.wait_beyond(last - 1, stale=True)
         except (RequestError, TimeoutError):
             raise RequestError(
                 Reason.NOT_READY,
-                "this node lags behind or hears no leader, and may not know yet who is a user; ask "
-                "another one",
+                "this node is lagging or has no leader, and may not know this user yet; use "
+                "another node",
             ) from None
 
 
 class Denials:
-    """Logs who was denied what: some each second, or strangers could fill the disk."""
+    """Logs denied calls, rate-limited so that unauthenticated clients cannot fill the disk."""
 
     def __init__(self) -> None:
         self._second = self._count = 0
 
-    def note(self, **facts: str) -> None:
+    def note(self, **fields: str) -> None:
         second = int(time.monotonic())
         if second != self._second:
-            if self._count > _DENIALS_A_SECOND_MAX:
-                _log.warning("Denied more calls", count=self._count - _DENIALS_A_SECOND_MAX)
+            if self._count > _DENIALS_PER_SECOND_MAX:
+                _log.warning("Denied more calls", count=self._count - _DENIALS_PER_SECOND_MAX)
             self._second, self._count = second, 0
         self._count += 1
-        if self._count <= _DENIALS_A_SECOND_MAX:
-            _log.warning("Denied a call", **facts)
+        if self._count <= _DENIALS_PER_SECOND_MAX:
+            _log.warning("Denied a call", **fields)

@@ -1,4 +1,4 @@
-"""Judges what one client asks for, by the rules that hold now."""
+"""Authorizes one client's requests against the current rules, and enforces its quotas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
 from statehouse_server.core.errors import Denied, LimitExceeded, Reason, RequestError
 from statehouse_server.core.system_records import access
 from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME
-from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Rights, digest_of
+from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Permissions, digest_of
 from statehouse_server.rpc.auth.requirements import ADD, needs_of
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from statehouse_server.core.model import Operation, Transaction
     from statehouse_server.core.query_results import CursorRow
-    from statehouse_server.rpc.auth.authentication import Guard
+    from statehouse_server.rpc.auth.authentication import AccessController
     from statehouse_server.rpc.auth.identity import Context
     from statehouse_server.rpc.auth.quotas import QuotaExceeded
 
@@ -31,27 +31,27 @@ if TYPE_CHECKING:
     Merged = list[tuple[str, int]]
 
 _LABELS_MAX: Final = 1024
-"""How many labels of an agent are searched for what was merged into it."""
+"""The maximum number of an agent's labels that are searched for earlier merges."""
 
 
 class Caller:
-    """Who makes a call. This one need not prove who it is, and may do everything."""
+    """The client of a call. This base class is unauthenticated and may do everything."""
 
     user = ""
-    """Who the client has proven to be."""
-    is_judged = False
+    """The authenticated user name."""
+    is_restricted = False
 
     def spend_commit(self, request: CommitRequest) -> None:
-        """Counts a transaction, valid or not; raises RequestError if it is one too many."""
+        """Count a transaction, valid or not. Raises RequestError if it exceeds a quota."""
 
-    def judge(self, transaction: Transaction) -> None:
-        """Refuses a transaction that needs more than the caller may; raises RequestError."""
+    def authorize(self, transaction: Transaction) -> None:
+        """Raise RequestError unless the caller may commit this transaction."""
 
     def spend_read(self) -> None:
-        """Counts a call that is no commit; raises RequestError if it is one too many."""
+        """Count a call other than a commit. Raises RequestError if it exceeds a quota."""
 
     def spend_sent(self, size_bytes: int) -> float:
-        """Counts a part of an answer; returns how many seconds the next one should wait."""
+        """Count response bytes, and return the seconds to wait before sending more."""
         return 0.0
 
     @contextmanager
@@ -60,19 +60,19 @@ class Caller:
         yield
 
     def require(self, needs: Iterable[Need]) -> None:
-        """Refuses a call that needs more than the caller may; raises RequestError."""
+        """Raise RequestError unless the caller has these permissions."""
 
     def require_read(self, namespace: str, agent_id: str) -> None:
-        """Refuses to let the caller read an agent, or without a name all; raises RequestError."""
+        """Raise RequestError unless the caller may read the agent (all agents if it is empty)."""
 
     def recheck(self) -> None:
-        """Judges a call again if the rules have changed; raises RequestError."""
+        """Authorize the call again if the rules have changed. Raises RequestError."""
 
     def require_recent_rules(self) -> None:
-        """Refuses a stale read if a revocation may not have arrived here; raises RequestError."""
+        """Raise RequestError for a stale read if this node may have missed a revocation."""
 
     def sees(self, namespace: str, agent_id: str) -> bool:
-        """Whether the caller may read an agent, or without a name all of them."""
+        """Whether the caller may read the agent, or all agents if `agent_id` is empty."""
         return True
 
     def sees_any_of(self, namespace: str) -> bool:
@@ -84,128 +84,130 @@ class Caller:
         return True
 
     def credentials(self) -> Headers:
-        """What lets this node make a call to another one for the caller; None: as itself."""
+        """The headers for forwarding a call on the caller's behalf. None calls as the node."""
         return None
 
 
-ANYBODY: Final = Caller()
+UNRESTRICTED: Final = Caller()
 
 
 class KnownCaller(Caller):
-    """A caller with a name, or with a token that leads to one."""
+    """A caller authenticated by a certificate or a token."""
 
-    is_judged = True
-    # Class attributes, so that a call does not pay for them.
+    is_restricted = True
+    # Class-level defaults save initializing them on every call.
     _needs: Iterable[Need] = ()
     _rules: AccessRules | None = None
     _ends_at_us = 0
-    _follows = False
+    _is_watching = False
 
     def __init__(
         self,
-        guard: Guard,
+        controller: AccessController,
         context: Context,
         user: str = "",
         *,
         header: str | None = None,
-        rights: Rights | None = None,
+        permissions: Permissions | None = None,
     ) -> None:
-        """The client has a certificate with a user's name, or sent a header with a token.
+        """Pass `user` for a client certificate, or `header` for a token.
 
-        rights: what the user may do by the rules that the guard knows.
+        Pass `permissions` if they are already known for the controller's current rules.
         """
         self.user = user
-        self._guard = guard
+        self._controller = controller
         self._context = context
         self._header = header
-        self._rights = rights
-        if rights is not None:
-            self.user, self._rules = rights.user, guard.known_rules
+        self._permissions = permissions
+        if permissions is not None:
+            self.user, self._rules = permissions.user, controller.known_rules
 
     @cached_property
     def digest(self) -> bytes:
-        """Of the token; empty if there is none to ask for."""
+        """The token's hash. Empty if the caller does not authenticate by token."""
         return b"" if self._header is None else digest_of(self._header.removeprefix(SCHEME))
 
-    def rights(self) -> Rights | None:
-        """What the caller may do now; None: everything, for there are no rules.
+    def permissions(self) -> Permissions | None:
+        """The caller's current permissions, or None if no rules exist and all is allowed.
 
         Raises RequestError if the user no longer exists.
         """
-        rules = self._guard.rules()
+        rules = self._controller.rules()
         if rules is not self._rules or self._ends_at_us:
-            self._rights = self._recognised(rules)
+            self._permissions = self._authenticate(rules)
             self._rules = rules
-        return self._rights
+        return self._permissions
 
-    def _recognised(self, rules: AccessRules) -> Rights | None:
+    def _authenticate(self, rules: AccessRules) -> Permissions | None:
         if self.digest:
-            rights, self._ends_at_us = rules.of_token(self.digest)
-            if rights is None or 0 < self._ends_at_us <= self._guard.now_us():
-                self._guard.denials.note(client=self._context.peer())
+            permissions, self._ends_at_us = rules.of_token(self.digest)
+            if permissions is None or 0 < self._ends_at_us <= self._controller.now_us():
+                self._controller.denials.note(client=self._context.peer())
                 raise RequestError(
                     Reason.NOT_AUTHENTICATED,
-                    "this token does not count, or no longer; ask an admin for another one: "
+                    "token is invalid, expired or revoked; ask an admin for a new one: "
                     "statehousectl token create",
                 )
-            self.user = rights.user
+            self.user = permissions.user
             if self._header and not self._ends_at_us:
-                rules.clients[self._header] = rights
-            return rights
+                rules.clients[self._header] = permissions
+            return permissions
         if not rules.exist:
             return None
-        if any(rules.banned) and rules.bans(*self._guard.owners.certificate(self._context)):
+        if any(rules.revoked) and rules.is_revoked(
+            *self._controller.owners.certificate(self._context)
+        ):
             raise RequestError(
-                Reason.NOT_AUTHENTICATED, "this certificate is banned; ask for another"
+                Reason.NOT_AUTHENTICATED, "this certificate is revoked; ask an admin for a new one"
             )
         if self.user.startswith(f"{NODE}/"):
-            return Rights(self.user)
+            return Permissions(self.user)
         known = rules.of_user(self.user)
         if known is None:
             raise RequestError(
                 Reason.NOT_PERMITTED,
-                f"{self.user or 'this client'} is no user of the cluster; an admin can change "
+                f"{self.user or 'this client'} is not a user of the cluster; an admin can change "
                 f"that: statehousectl user set {self.user or 'NAME'} --role ROLE",
                 denied=Denied(self.user, "", "*"),
             )
         return known
 
     def require(self, needs: Iterable[Need]) -> None:
-        self._needs, rights = needs, self.rights()
-        if rights is not None:
+        self._needs, permissions = needs, self.permissions()
+        if permissions is not None:
             for need in needs:
-                if not rights.allow(need):
+                if not permissions.allow(need):
                     raise self._denied(need)
 
     def recheck(self) -> None:
-        if self._guard.rules() is not self._rules or self._ends_at_us:
+        if self._controller.rules() is not self._rules or self._ends_at_us:
             self.require(self._needs)
-            if self._follows:
-                self._check_followers()
+            if self._is_watching:
+                self._check_watchers()
 
     def require_recent_rules(self) -> None:
-        self._guard.require_recent_rules()
+        self._controller.require_recent_rules()
 
     def require_read(self, namespace: str, agent_id: str) -> None:
-        rights = self.rights()
-        if rights is not None and not rights.may_read(namespace, agent_id):
+        permissions = self.permissions()
+        if permissions is not None and not permissions.may_read(namespace, agent_id):
             raise self._denied(Need(access.READ, namespace, agent_id, bool(agent_id)))
 
     def sees(self, namespace: str, agent_id: str) -> bool:
         try:
-            rights = self.rights()
+            permissions = self.permissions()
         except RequestError:
-            # This user no longer exists, which must not fail the others of a shared answer.
+            # The user was deleted. That must not fail other readers of a shared response.
             return False
-        return rights is None or rights.may_read(namespace, agent_id)
+        return permissions is None or permissions.may_read(namespace, agent_id)
 
     def sees_any_of(self, namespace: str) -> bool:
-        rights = self.rights()
-        return rights is None or rights.may_read_any_of(namespace)
+        permissions = self.permissions()
+        return permissions is None or permissions.may_read_any_of(namespace)
 
     def may_erase(self, namespace: str, agent_id: str) -> bool:
-        rights = self.rights()
-        return rights is None or rights.allow(Need(access.ERASE, namespace, agent_id))
+        permissions = self.permissions()
+        return permissions is None or permissions.allow(Need(access.ERASE, namespace, agent_id))
 
     def credentials(self) -> Headers:
         if self._header:
@@ -213,7 +215,7 @@ class KnownCaller(Caller):
         return ((FOR_USER, self.user),) if self.user else None
 
     def _denied(self, need: Need) -> RequestError:
-        self._guard.denials.note(
+        self._controller.denials.note(
             user=self.user, verb=need.verb, scope=need.scope, client=self._context.peer()
         )
         return RequestError(
@@ -223,137 +225,144 @@ class KnownCaller(Caller):
         )
 
     def spend_read(self) -> None:
-        rights = self._rights
-        if rights is not None and rights.quota is not None:
-            self._refuse(rights.budget.read(rights.quota))
+        permissions = self._permissions
+        if permissions is not None and permissions.quota is not None:
+            self._enforce_quota(permissions.budget.read(permissions.quota))
 
     def spend_sent(self, size_bytes: int) -> float:
-        rights = self._rights
-        if rights is None or rights.quota is None:
+        permissions = self._permissions
+        if permissions is None or permissions.quota is None:
             return 0.0
-        return rights.budget.send(rights.quota, size_bytes)
+        return permissions.budget.send(permissions.quota, size_bytes)
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        rights = self.rights()
-        if rights is None:
+        permissions = self.permissions()
+        if permissions is None:
             yield
             return
-        self._follows = True
-        rights.budget.followers += 1
+        self._is_watching = True
+        permissions.budget.followers += 1
         try:
-            self._check_followers()
+            self._check_watchers()
             yield
         finally:
-            rights.budget.followers -= 1
+            permissions.budget.followers -= 1
 
-    def _check_followers(self) -> None:
-        rights = self._rights
-        if rights is not None and rights.quota is not None:
-            self._refuse(rights.budget.follow(rights.quota))
+    def _check_watchers(self) -> None:
+        permissions = self._permissions
+        if permissions is not None and permissions.quota is not None:
+            self._enforce_quota(permissions.budget.follow(permissions.quota))
 
-    def _refuse(self, excess: QuotaExceeded | None) -> None:
-        """Refuses what is beyond a quota, if anything is."""
-        if excess is None:
+    def _enforce_quota(self, exceeded: QuotaExceeded | None) -> None:
+        """Raise RequestError if a quota was exceeded."""
+        if exceeded is None:
             return
-        self._guard.backend.counts.refuse_by_quota(excess.name)
-        self._guard.denials.note(user=self.user, quota=excess.name, client=self._context.peer())
-        advice = f"try again in {excess.wait_s:.3f} s" if excess.wait_s else "end another one first"
+        self._controller.backend.counts.count_quota_rejection(exceeded.name)
+        self._controller.denials.note(
+            user=self.user, quota=exceeded.name, client=self._context.peer()
+        )
+        advice = (
+            f"try again in {exceeded.wait_s:.3f} s" if exceeded.wait_s else "close a watch first"
+        )
         raise RequestError(
             Reason.OVERLOADED,
-            f"{self.user} has used up {excess.name} = {excess.maximum}, the quota of a role; "
-            f"{advice}",
-            limit=LimitExceeded(excess.name, excess.maximum, excess.actual),
-            retry_after_ms=math.ceil(excess.wait_s * 1000),
+            f"{self.user} exceeded the quota {exceeded.name} = {exceeded.maximum}; {advice}",
+            limit=LimitExceeded(exceeded.name, exceeded.maximum, exceeded.actual),
+            retry_after_ms=math.ceil(exceeded.wait_s * 1000),
         )
 
     def spend_commit(self, request: CommitRequest) -> None:
         # A leader that is ready has applied every change of the rules that was acknowledged.
-        self._guard.backend.require_leading()
-        rights = self.rights()
-        if rights is not None and rights.quota is not None:
-            self._refuse(rights.budget.commit(rights.quota, request.ByteSize()))
+        self._controller.backend.require_leading()
+        permissions = self.permissions()
+        if permissions is not None and permissions.quota is not None:
+            self._enforce_quota(permissions.budget.commit(permissions.quota, request.ByteSize()))
 
-    def judge(self, transaction: Transaction) -> None:
-        rights = self.rights()
-        if rights is None:
-            self._check_beginning(transaction)
+    def authorize(self, transaction: Transaction) -> None:
+        permissions = self.permissions()
+        if permissions is None:
+            self._check_first_rule(transaction)
             return
-        known = rights.writable
+        known = permissions.writable
         if not (transaction.preconditions or transaction.ranges):
             for operation in transaction.operations:
-                place = operation.namespace, operation.agent_id
-                if place not in known or operation.key < "\x01" or operation.action == ADD:
+                agent = operation.namespace, operation.agent_id
+                if agent not in known or operation.key < "\x01" or operation.action == ADD:
                     break
             else:
                 return
         for need in needs_of(transaction):
             is_write = need.verb == access.WRITE and need.exact
-            allowed = rights.may_write(*need[1:3]) if is_write else rights.allow(need)
+            allowed = permissions.may_write(*need[1:3]) if is_write else permissions.allow(need)
             if not allowed:
                 raise self._denied(need)
         source = dict(transaction.metadata.extra).get("merge.source", "")
-        contained = cache(lambda namespace: self._contained(rights, namespace, source))
+        contained = cache(lambda namespace: self._contained(permissions, namespace, source))
         for operation in transaction.operations:
             if operation.agent_id == system_records.CURSORS:
-                self._check_cursor(rights, operation)
+                self._check_cursor(permissions, operation)
             elif operation.key.startswith(system_records.LABEL) and operation.value:
-                self._check_merged(rights, operation, contained)
+                self._check_merged(permissions, operation, contained)
 
-    def _check_cursor(self, rights: Rights, operation: Operation) -> None:
-        """Lets nobody move or delete the cursor of another reader, who would miss events."""
+    def _check_cursor(self, permissions: Permissions, operation: Operation) -> None:
+        """Prevent moving or deleting another user's cursor, which would make them miss events."""
         namespace, name = operation.namespace, operation.key
-        with self._guard.backend.applied() as view:
+        with self._controller.backend.applied() as view:
             cursor, owner = view.cursor(namespace, name), view.cursor_owner(namespace, name)
-        if not operation.value and not _may_see(cursor, rights, namespace):
+        if not operation.value and not _may_see(cursor, permissions, namespace):
             # The error must not name the agent that the cursor follows.
             raise self._denied(Need(access.READ, namespace, "", False))
         need = Need(access.WRITE, namespace, "", False)
-        if owner not in ("", self.user) and not rights.allow(need):
+        if owner not in ("", self.user) and not permissions.allow(need):
             raise self._denied(need)
 
     def _check_merged(
-        self, rights: Rights, label: Operation, contained: Callable[[str], Merged]
+        self, permissions: Permissions, label: Operation, contained: Callable[[str], Merged]
     ) -> None:
-        """Refuses to record a merge of what the user may not read: it would keep that history.
+        """Reject a merge label for an agent the user may not read: it would pin that history.
 
-        What the merged agent had itself merged, or was forked from, comes with it.
+        Agents that the merge source had itself merged, or was forked from, are allowed.
         """
         namespace, merged = (
             label.namespace,
             merged_agent(label.key.removeprefix(system_records.LABEL)),
         )
-        if merged is None or rights.may_read(namespace, merged):
+        if merged is None or permissions.may_read(namespace, merged):
             return
-        if not any(one == merged and int(label.value) <= at for one, at in contained(namespace)):
+        if not any(
+            agent_id == merged and int(label.value) <= at for agent_id, at in contained(namespace)
+        ):
             raise self._denied(Need(access.READ, namespace, merged))
 
-    def _contained(self, rights: Rights, namespace: str, source: str) -> Merged:
-        """What the source of a merge has of other agents, up to which commits."""
-        if not rights.may_read(namespace, source):
+    def _contained(self, permissions: Permissions, namespace: str, source: str) -> Merged:
+        """The other agents whose history the merge source contains, and up to which commit."""
+        if not permissions.may_read(namespace, source):
             return []
-        with self._guard.backend.applied() as view:
+        with self._controller.backend.applied() as view:
             forks = [(row.parent_id, row.commit_ts) for row in view.lineage(namespace, source)]
-            # Everybody else waits meanwhile, and there may be any number.
+            # Bounded, because this blocks the event loop.
             labels = islice(view.labels(namespace, source, prefix=MERGED), _LABELS_MAX)
-            return forks + [(merged_agent(one.name) or "", one.commit_ts) for one in labels if one]
+            return forks + [
+                (merged_agent(label.name) or "", label.commit_ts) for label in labels if label
+            ]
 
-    def _check_beginning(self, transaction: Transaction) -> None:
-        """Requires that users make themselves the first admin: else there might be none at all."""
+    def _check_first_rule(self, transaction: Transaction) -> None:
+        """Require the first rule to make the caller an admin, so that the cluster has one."""
         for operation in transaction.operations:
             if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
                 raise RequestError(
                     Reason.INVALID_ARGUMENT,
-                    f"the first admin is whoever makes the first rule, and that is you: "
+                    f"the first rule must make you the first admin: "
                     f"statehousectl user set {self.user} --role {access.ADMIN}",
                 )
 
 
-def _may_see(cursor: CursorRow | None, rights: Rights, namespace: str) -> bool:
+def _may_see(cursor: CursorRow | None, permissions: Permissions, namespace: str) -> bool:
     """Whether a user may read what a cursor follows.
 
     Any reader may see that a cursor is gone: the retry of a deletion finds it so.
     """
     if cursor is None or not cursor.exists:
-        return rights.may_read_any_of(namespace)
-    return rights.may_read(namespace, cursor.agent_id)
+        return permissions.may_read_any_of(namespace)
+    return permissions.may_read(namespace, cursor.agent_id)

@@ -1,7 +1,7 @@
-"""Makes an admin of whoever has the token whose digest lies beside a node's certificate.
+"""Creates the bootstrap admin from the token hash in a node's certificate directory.
 
-So a new cluster has an admin without a password, and a cluster that lost its last one gets another:
-whoever can write there owns the node anyway. Each digest counts once, also after it was revoked.
+This gives a new cluster its first admin, and a locked-out cluster a new one: anyone who can write
+that directory controls the node anyway. Each hash is used only once, even after it is revoked.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from statehouse_server.rpc.backend import Backend, StateView
 
 FILE: Final = "first-admin"
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 
 _log = Log("access")
 
 
-class FirstAdmin:
-    """Watches the file with the digest while this node leads."""
+class BootstrapAdmin:
+    """Polls the token hash file while this node is the leader."""
 
     def __init__(self, backend: Backend, file: Path, random_id: Callable[[], bytes]) -> None:
         """random_id: returns 16 random bytes."""
@@ -44,7 +44,7 @@ class FirstAdmin:
         self._file = file
         self._random_id = random_id
         self._done = ""
-        self._fault = ""
+        self._last_error = ""
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -52,14 +52,14 @@ class FirstAdmin:
             try:
                 await self.look()
             except RequestError as failure:
-                # It does not lead any more, or other members run an older release.
-                if failure.message != self._fault:
-                    _log.info("The first admin has to wait", reason=failure.message)
-                    self._fault = failure.message
-            await asyncio.sleep(_LOOK_S)
+                # This node lost leadership, or other members run an older release.
+                if failure.message != self._last_error:
+                    _log.info("Cannot create the bootstrap admin yet", reason=failure.message)
+                    self._last_error = failure.message
+            await asyncio.sleep(_POLL_S)
 
     async def look(self) -> None:
-        """Makes the admin if the file holds a digest that never counted."""
+        """Create the admin if the file holds a hash that has never been used."""
         digest = self._read()
         if digest in ("", self._done) or not self._backend.leads():
             return
@@ -68,7 +68,7 @@ class FirstAdmin:
             submission = None if _was_known(view, digest) else self._submission(view, digest)
         if submission is not None:
             await self._propose(submission, digest)
-            _log.info("The token of this folder is an admin's now", user=ADMIN, file=self._file)
+            _log.info("Added the bootstrap admin token", user=ADMIN, file=self._file)
         self._done = digest
 
     async def _propose(self, submission: Submission, digest: str) -> None:
@@ -76,7 +76,7 @@ class FirstAdmin:
             await self._backend.commit(submission)
         except RequestError as failure:
             if failure.reason is Reason.INVALID_ARGUMENT:
-                # What the file holds is no digest, and never will be.
+                # The file does not hold a valid hash, so retrying is pointless.
                 self._done = digest
             raise
 
@@ -86,13 +86,13 @@ class FirstAdmin:
         except FileNotFoundError:
             return ""
         except (OSError, UnicodeError) as error:
-            if str(error) != self._fault:
-                self._fault = str(error)
-                _log.warning("The first admin's file cannot be read", file=self._file, error=error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                _log.warning("Cannot read the bootstrap admin file", file=self._file, error=error)
             return ""
 
     def _submission(self, view: StateView, digest: str) -> Submission:
-        users = [mark for mark, _ in view.access_records() if isinstance(mark, User)]
+        users = [record for record, _ in view.access_records() if isinstance(record, User)]
         before = next((user for user in users if user.name == ADMIN), User(ADMIN))
         roles, token = tuple(sorted({*before.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
         operation = access.operation_of(User(ADMIN, roles, (*before.tokens, token)))
@@ -104,7 +104,9 @@ class FirstAdmin:
             f"{FILE}-{digest[:8]}",
             (operation,),
             (Precondition(access.NAMESPACE, access.AGENT, key, unchanged, last),),
-            Metadata(actor="statehoused", reason=f"the file {FILE} of a node's folder"),
+            Metadata(
+                actor="statehoused", reason=f"the file {FILE} in a node's certificate directory"
+            ),
         )
         return Submission(last, 0, codec.encode_transaction(transaction))
 

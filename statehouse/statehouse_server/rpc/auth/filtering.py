@@ -1,4 +1,4 @@
-"""Leaves out of commits what their reader may not see: a commit may touch agents of others."""
+"""Redacts the parts of a commit that a reader may not see: it can span other users' agents."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ if TYPE_CHECKING:
     from statehouse_server.rpc.auth.authorization import Caller
 
 HIDDEN: Final = "hidden"
-"""Stands for the names of agents and keys."""
+"""Replaces redacted agent and key names."""
 
 
 def hide(commit: history_pb2.ExplainedCommit, caller: Caller) -> None:
-    """Hides names and values of other agents; and who made the commit, if all of it is theirs."""
+    """Redact unreadable agents' names and values, and the author if nothing is readable."""
     event = commit.event
     seen = [_is_shown(row, caller) for row in event.operations]
     for row in (*commit.reads, *commit.ranges):
         _is_shown(row, caller)
     if not any(seen):
-        hide_maker(event)
+        hide_author(event)
 
 
-def hide_maker(event: state_pb2.Event) -> None:
-    """Hides who made a commit, and why."""
+def hide_author(event: state_pb2.Event) -> None:
+    """Redact a commit's author and metadata."""
     event.txn_id = event.user = ""
     event.ClearField("metadata")
 
 
 def _is_shown(row: Any, caller: Caller) -> bool:
-    """Whether the caller may see it; otherwise only its place among the commits is left."""
+    """Return whether the caller may see the row. If not, clear everything but its commit_ts."""
     if caller.sees(row.namespace, row.agent_id):
         return True
     commit_ts = getattr(row, "commit_ts", 0)
@@ -49,7 +49,7 @@ def _is_shown(row: Any, caller: Caller) -> bool:
 
 
 def without_reads_of_others(event: Event, caller: Caller) -> Event:
-    """Leaves out what the transaction had read of other agents."""
+    """Omit the transaction's reads of agents that the caller may not read."""
     context = event.context
     if context is None:
         return event

@@ -1,4 +1,4 @@
-"""Says who a client is by what gRPC knows of its call."""
+"""Extracts a client's identity from its certificate and gRPC metadata."""
 
 from __future__ import annotations
 
@@ -14,47 +14,47 @@ if TYPE_CHECKING:
     from typing import Any
 
     OwnerOf = Callable[[Iterable[tuple[str, str]]], str]
-    """Gets names with their kinds; returns "user/NAME", "node/NAME" or nothing."""
+    """Maps a certificate's (kind, name) pairs to "user/NAME", "node/NAME" or ""."""
     Context = Any
-    """Of a gRPC call."""
+    """A gRPC servicer context."""
 
 HEADER: Final = "authorization"
 SCHEME: Final = "Bearer "
 FOR_USER: Final = "statehouse-user"
-"""With this a node says for whom it makes a call."""
+"""The header in which a node names the user that it forwards a call for."""
 _OWNER: Final = b"statehouse://"
 
 
 class Owners:
-    """Says whose certificates are."""
+    """Maps certificates to their owners."""
 
     def __init__(self, owner_of: OwnerOf | None = None) -> None:
-        """owner_of: tells it by their names; None: they are named as this product does it."""
+        """`owner_of` maps certificate names to an owner. None uses the default naming scheme."""
         self._owner_of = owner_of
-        self.facts_of = lru_cache(maxsize=1024)(self._facts_of)
-        """Of a verified certificate in PEM: the owner, the number, and since when it is valid.
+        self.parse_certificate = lru_cache(maxsize=1024)(self._parse)
+        """Returns the owner, serial number and notBefore time of a verified PEM certificate.
 
-        The owner is "user/NAME" or "node/NAME", the time in seconds since 1970.
+        The owner is "user/NAME" or "node/NAME", and the time is in Unix seconds.
         """
 
     def owner(self, context: Context) -> str:
-        """Whose certificate the client has: a user's name, or "node/NAME"; empty: nobody's."""
+        """The owner of the client certificate: a user name, "node/NAME", or "" if unknown."""
         if self._owner_of is not None:
             return self.certificate(context)[0].removeprefix("user/")
-        # Quicker than to look into the certificate.
+        # Faster than parsing the certificate.
         for identity in context.peer_identities() or ():
             if identity.startswith(_OWNER):
                 owner: str = identity.removeprefix(_OWNER).decode("ascii", "replace")
-                # A user called node/n1 is no node.
+                # A user named node/n1 must not pass as a node.
                 return owner.removeprefix("user/") if owner.count("/") == 1 else ""
         return ""
 
     def certificate(self, context: Context) -> tuple[str, str, int]:
-        """The facts of the client's certificate."""
-        found = context.auth_context().get("x509_pem_cert") or (b"",)
-        return self.facts_of(bytes(found[0]))
+        """The owner, serial number and notBefore time of the client certificate."""
+        certificates = context.auth_context().get("x509_pem_cert") or (b"",)
+        return self.parse_certificate(bytes(certificates[0]))
 
-    def _facts_of(self, certificate: bytes) -> tuple[str, str, int]:
+    def _parse(self, certificate: bytes) -> tuple[str, str, int]:
         if not certificate:
             return "", "", 0
         owner, begin = _x509.leaf_owner_and_not_before(certificate)
@@ -63,17 +63,18 @@ class Owners:
         return owner, _x509.serial(certificate), int(begin.timestamp())
 
 
-def user_of(owner: str, spoken_for: str) -> str:
-    """Who makes the call: whose certificate it is, or for whom a node says that it speaks."""
-    if spoken_for and not owner.startswith(f"{NODE}/"):
+def user_of(owner: str, on_behalf_of: str) -> str:
+    """The effective user: the certificate's owner, or the user that a node is forwarding for."""
+    if on_behalf_of and not owner.startswith(f"{NODE}/"):
         raise RequestError(
-            Reason.NOT_AUTHENTICATED, f"{owner or 'this client'} is no node, and speaks for nobody"
+            Reason.NOT_AUTHENTICATED,
+            f"{owner or 'this client'} is not a node, and cannot act on behalf of a user",
         )
-    return spoken_for or owner
+    return on_behalf_of or owner
 
 
 def header_of(context: Context, wanted: str) -> str:
-    """A header of a call; empty if it has none."""
+    """Return a header's value, or "" if it is absent."""
     for name, value in context.invocation_metadata() or ():
         if name == wanted:
             return str(value)

@@ -1,4 +1,4 @@
-"""Says what each user may do by the users and roles of one moment."""
+"""Computes each user's permissions from a snapshot of the users and roles."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
     from statehouse_server.core.system_records.access import Access, Grant, Quota, Token
 
 NODE: Final = "node"
-"""The user that a node is for others, if it has no certificate to show."""
+"""The user name of a node that authenticates by token."""
 
-_A_NODE: Final = f"{NODE}/"
-"""The owner of the tokens of nodes: no user's name has a slash."""
+_NODE_OWNER: Final = f"{NODE}/"
+"""The owner of node tokens. It cannot collide, because user names have no slash."""
 
-_KNOWN_MAX: Final = 10_000
-"""How many agents are remembered for each user and verb."""
-_KNOWN_CHARACTERS_MAX: Final = 256
-"""Longer names are not remembered: callers choose them, and could fill the memory."""
+_CACHE_SIZE_MAX: Final = 10_000
+"""The size of the permission cache, in agents per user and verb."""
+_CACHED_NAME_LENGTH_MAX: Final = 256
+"""Longer names are not cached: callers choose them, and could exhaust memory."""
 
 
 class Need(NamedTuple):
-    """What a call needs: a verb, on one agent or on several."""
+    """A permission that a call requires: a verb on one agent, or on several."""
 
     verb: str
     namespace: str = ""
@@ -58,15 +58,15 @@ class Need(NamedTuple):
 
     @property
     def scope(self) -> str:
-        """What the verb is about, as `statehousectl access` takes it."""
+        """The scope, in the syntax of `statehousectl role set --scope`."""
         if not self.namespace:
             return "*"
-        # Nobody has checked the names yet: they may take megabytes, and the log gets them.
+        # The names are not validated yet, may be megabytes long, and end up in the log.
         namespace, agents = self.namespace[:NAME_BYTES_MAX], self.agents[:NAME_BYTES_MAX]
         return f"{namespace}/{agents}{'' if self.exact else '*'}"
 
 
-class Rights:
+class Permissions:
     """What one user may do."""
 
     def __init__(
@@ -79,10 +79,10 @@ class Rights:
         self.user = user
         self.grants = grants
         self.quota = quota
-        """None: none."""
+        """None means unlimited."""
         self.budget = budget or Budget()
         self.writable: set[tuple[str, str]] = set()
-        """Agents, by namespace and name, that the user was found to be allowed to write."""
+        """A cache of the (namespace, agent) pairs that the user may write."""
         self._readable: set[tuple[str, str]] = set()
 
     def allow(self, need: Need) -> bool:
@@ -108,104 +108,110 @@ class Rights:
         if namespace == NAMESPACE:
             verb = ADMIN  # A reader of everything may still not read users and roles.
         allowed = Need(verb, namespace, agent_id, bool(agent_id)).is_in(self.grants)
-        if allowed and len(namespace) + len(agent_id) <= _KNOWN_CHARACTERS_MAX:
-            if len(known) >= _KNOWN_MAX:
+        if allowed and len(namespace) + len(agent_id) <= _CACHED_NAME_LENGTH_MAX:
+            if len(known) >= _CACHE_SIZE_MAX:
                 known.clear()
             known.add((namespace, agent_id))
         return allowed
 
 
 class AccessRules:
-    """All users with their rights, by name and by token, at one moment."""
+    """A snapshot of all users' permissions, indexed by name and by token."""
 
     def __init__(self, now: Access, before: AccessRules | None = None) -> None:
-        """before: those of an earlier moment, from which this takes over what did not change."""
+        """Reuses the unchanged parts of the earlier snapshot `before`."""
         self.exist = now.changed_at > 0
-        """Whether anybody is judged."""
-        self._marks = now.records
-        known = before._marks if before else {}
+        """Whether access control is enabled."""
+        self._records = now.records
+        known = before._records if before else {}
         self._tokens: dict[bytes, tuple[str, int]] = dict(before._tokens) if before else {}
-        """By the digest of a token: whose it is, and when it ends in microseconds, or 0."""
-        self._rights: dict[str, Rights] = dict(before._rights) if before else {}
+        """Maps a token hash to its owner and its expiry in microseconds (0: never)."""
+        self._permissions: dict[str, Permissions] = dict(before._permissions) if before else {}
         self._budgets: dict[str, Budget] = before._budgets if before else {}
-        """What users have used outlives the rules."""
-        gone = [mark for key, mark in known.items() if now.records.get(key) is not mark]
-        made = [mark for key, mark in now.records.items() if known.get(key) is not mark]
-        if any(isinstance(mark, Role) for mark in (*gone, *made)):
-            self._rights.clear()
-        for user in gone:
+        """Quota usage, which carries over when the rules change."""
+        removed = [record for key, record in known.items() if now.records.get(key) is not record]
+        added = [record for key, record in now.records.items() if known.get(key) is not record]
+        if any(isinstance(record, Role) for record in (*removed, *added)):
+            self._permissions.clear()
+        for user in removed:
             if isinstance(user, User):
-                self._rights.pop(user.name, None)
+                self._permissions.pop(user.name, None)
                 for digest in _owners(user):
                     self._tokens.pop(digest, None)
-        for user in made:
+        for user in added:
             if isinstance(user, User):
                 self._tokens.update(_owners(user))
-        self.clients: dict[str, Rights] = {}
-        """Rights by the text of a token that lasts: halves the time to judge a call."""
+        self.clients: dict[str, Permissions] = {}
+        """Permissions by header, for tokens that never expire. Halves the cost of authorizing."""
 
     @cached_property
-    def banned(self) -> tuple[frozenset[str], dict[str, int]]:
-        """Revoked certificates: numbers, and by owner the second before which they became valid."""
-        bans = [mark for mark in self._marks.values() if isinstance(mark, Revocation)]
-        serials = frozenset(ban.serial for ban in bans if ban.serial)
-        return serials, {ban.owner: ban.began_before_s for ban in bans if ban.owner}
+    def revoked(self) -> tuple[frozenset[str], dict[str, int]]:
+        """The revoked serial numbers, and each owner's earliest accepted notBefore time."""
+        revocations = [
+            record for record in self._records.values() if isinstance(record, Revocation)
+        ]
+        serials = frozenset(revocation.serial for revocation in revocations if revocation.serial)
+        return serials, {
+            revocation.owner: revocation.began_before_s
+            for revocation in revocations
+            if revocation.owner
+        }
 
-    def bans(self, owner: str, serial: str, began_s: int) -> bool:
-        """Whether a certificate counts no more."""
-        serials, began_before_s = self.banned
+    def is_revoked(self, owner: str, serial: str, began_s: int) -> bool:
+        """Whether a certificate is revoked."""
+        serials, began_before_s = self.revoked
         return serial in serials or began_s < began_before_s.get(owner, 0)
 
     @cached_property
     def node_token(self) -> str:
-        """With this one node proves itself to another: only they know the digests of tokens."""
-        for user in self._marks.values():
+        """The token that nodes authenticate to each other with, derived from a token hash."""
+        for user in self._records.values():
             if isinstance(user, User) and user.is_permanent_admin:
-                return next(_node_token(one) for one in user.tokens if not one.ends_at_us)
+                return next(_node_token(token) for token in user.tokens if not token.ends_at_us)
         return ""
 
-    def of_user(self, name: str) -> Rights | None:
-        """What a user may do; None: there is no such user."""
-        rights = self._rights.get(name)
-        if rights is None:
-            user = self._marks.get(USERS + name)
+    def of_user(self, name: str) -> Permissions | None:
+        """A user's permissions, or None if the user does not exist."""
+        permissions = self._permissions.get(name)
+        if permissions is None:
+            user = self._records.get(USERS + name)
             if not isinstance(user, User):
                 return None
             roles = [self._role(role) for role in user.roles]
             grants = tuple(grant for role in roles for grant in role.grants)
             quota = lowest(role.quota for role in roles)
             budget = self._budgets.setdefault(name, Budget())
-            rights = self._rights[name] = Rights(name, grants, quota, budget)
-        return rights
+            permissions = self._permissions[name] = Permissions(name, grants, quota, budget)
+        return permissions
 
-    def of_token(self, digest: bytes) -> tuple[Rights | None, int]:
-        """What the owner of a token may do, or None, and when it ends in microseconds, or 0."""
+    def of_token(self, digest: bytes) -> tuple[Permissions | None, int]:
+        """The permissions of a token's owner (or None), and its expiry in microseconds (or 0)."""
         name, ends_at_us = self._tokens.get(digest, ("", 0))
-        return (Rights(NODE) if name == _A_NODE else self.of_user(name)), ends_at_us
+        return (Permissions(NODE) if name == _NODE_OWNER else self.of_user(name)), ends_at_us
 
     def has_token(self, digest: bytes) -> bool:
-        """Whether a token counts, or did until it ended."""
+        """Whether the token is known, even if it has expired."""
         return digest in self._tokens
 
     def _role(self, name: str) -> Role:
-        mark = self._marks.get(ROLES + name)
-        return mark if isinstance(mark, Role) else Role(name, BUILT_IN.get(name, ()))
+        record = self._records.get(ROLES + name)
+        return record if isinstance(record, Role) else Role(name, BUILT_IN.get(name, ()))
 
 
 def _owners(user: User) -> dict[bytes, tuple[str, int]]:
     """The entries of `AccessRules._tokens` that come from one user."""
-    found = {bytes.fromhex(one.digest): (user.name, one.ends_at_us) for one in user.tokens}
+    entries = {bytes.fromhex(token.digest): (user.name, token.ends_at_us) for token in user.tokens}
     if user.is_permanent_admin:
-        tokens = [_node_token(one) for one in user.tokens if not one.ends_at_us]
-        found.update({digest_of(token): (_A_NODE, 0) for token in tokens})
-    return found
+        tokens = [_node_token(token) for token in user.tokens if not token.ends_at_us]
+        entries.update({digest_of(token): (_NODE_OWNER, 0) for token in tokens})
+    return entries
 
 
 def _node_token(token: Token) -> str:
-    """What nodes derive from an admin's token, of which only they know the digest."""
+    """Derive a node token from an admin token's hash, which only nodes know."""
     return f"node_{sha256(f'node {token.digest}'.encode()).hexdigest()}"
 
 
 def digest_of(token: str) -> bytes:
-    """What the cluster keeps of a token, there in hexadecimal digits."""
+    """Hash a token. The cluster stores only this hash, in hex."""
     return sha256(token.encode()).digest()

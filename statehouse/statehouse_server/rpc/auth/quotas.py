@@ -1,4 +1,4 @@
-"""Counts what each user asks of this node, and says when it is more than the quota of the roles."""
+"""Per-user rate limits and watcher limits on one node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _SLACK_S: Final = 0.001
-"""Added to the wait that a client is told, so that something is left when it returns."""
+"""Added to the retry delay, so that the bucket is not empty when the client retries."""
 
 
 class QuotaExceeded(NamedTuple):
-    """Which quota is used up, and when something is left; 0: nobody can tell."""
+    """An exceeded quota. `wait_s` is the time until a retry can succeed, or 0 if unknown."""
 
     name: str
     maximum: int
@@ -25,17 +25,17 @@ class QuotaExceeded(NamedTuple):
 
 
 class Budget:
-    """What one user has used of this node lately."""
+    """One user's recent usage of this node."""
 
     def __init__(self) -> None:
         self.followers = 0
-        self._commits = _Rate()
-        self._reads = _Rate()
-        self._received = _Rate()
-        self._sent = _Rate()
+        self._commits = _TokenBucket()
+        self._reads = _TokenBucket()
+        self._received = _TokenBucket()
+        self._sent = _TokenBucket()
 
     def commit(self, quota: Quota, size_bytes: int) -> QuotaExceeded | None:
-        """Counts a transaction, unless there is nothing left for it."""
+        """Count a transaction, unless it exceeds the quota."""
         now_s = time.monotonic()
         excess = self._commits.excess("commits_per_s", quota.commits_per_s, now_s)
         excess = excess or self._received.excess("bytes_per_s", quota.bytes_per_s, now_s)
@@ -45,7 +45,7 @@ class Budget:
         return excess
 
     def read(self, quota: Quota) -> QuotaExceeded | None:
-        """Counts a call that is no commit, unless there is nothing left for it."""
+        """Count a call other than a commit, unless it exceeds the quota."""
         now_s = time.monotonic()
         excess = self._reads.excess("reads_per_s", quota.reads_per_s, now_s)
         excess = excess or self._sent.excess("bytes_per_s", quota.bytes_per_s, now_s)
@@ -54,41 +54,45 @@ class Budget:
         return excess
 
     def send(self, quota: Quota, size_bytes: int) -> float:
-        """Counts a part of an answer; returns how many seconds the next one should wait."""
+        """Count response bytes, and return the seconds to wait before sending more."""
         self._sent.left -= size_bytes
         excess = self._sent.excess("bytes_per_s", quota.bytes_per_s, time.monotonic())
         return 0.0 if excess is None else excess.wait_s
 
     def follow(self, quota: Quota) -> QuotaExceeded | None:
-        """Which quota is exceeded by the followers of the user, this one included."""
+        """Check the user's number of watchers, including the new one."""
         if not 0 < quota.followers < self.followers:
             return None
         return QuotaExceeded("followers", quota.followers, self.followers)
 
 
-class _Rate:
-    """What is left of a rate. The last call may overdraw it, so any single one fits."""
+class _TokenBucket:
+    """A token bucket. The last call may overdraw it, so a single call of any size fits."""
 
     def __init__(self) -> None:
         self.left = math.inf
         self._at_s = 0.0
 
-    def excess(self, name: str, a_second: int, now_s: float) -> QuotaExceeded | None:
-        if not a_second:
+    def excess(self, name: str, per_second: int, now_s: float) -> QuotaExceeded | None:
+        if not per_second:
             self.left = math.inf
             return None
-        left = self.left = min(a_second, self.left + (now_s - self._at_s) * a_second)
+        left = self.left = min(per_second, self.left + (now_s - self._at_s) * per_second)
         self._at_s = now_s
         if left > 0:
             return None
-        return QuotaExceeded(name, a_second, math.ceil(a_second - left), _SLACK_S - left / a_second)
+        return QuotaExceeded(
+            name, per_second, math.ceil(per_second - left), _SLACK_S - left / per_second
+        )
 
 
 def lowest(quotas: Iterable[Quota]) -> Quota | None:
-    """The quota of a user with roles that have these; None: there is no bound at all."""
+    """Combine the quotas of a user's roles into the strictest. None means unlimited."""
     given = [quota for quota in quotas if quota != NO_QUOTA]
     if not given:
         return None
     names = Quota.__struct_fields__
-    bounds = {name: [getattr(one, name) for one in given if getattr(one, name)] for name in names}
+    bounds = {
+        name: [getattr(quota, name) for quota in given if getattr(quota, name)] for name in names
+    }
     return Quota(**{name: min(numbers, default=0) for name, numbers in bounds.items()})

@@ -1,6 +1,6 @@
-"""Says which rights each method needs, and each operation of a transaction.
+"""The permissions required by each method, and by each operation of a transaction.
 
-A method that stands here without needs is for every user.
+A method without requirements is open to every authenticated user.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ def _agent(request: Any) -> Iterable[Need]:
 
 
 def _keys(request: Any) -> Iterable[Need]:
-    return _agent(request) if tells_of_agent(request) else ()
+    return _agent(request) if reveals_agent(request) else ()
 
 
-def tells_of_agent(request: Any) -> bool:
-    """Whether a GetMany tells more than the last commit: without keys it may name a label."""
+def reveals_agent(request: Any) -> bool:
+    """Whether a GetMany reveals more than the last commit. Without keys it may name a label."""
     return bool(request.keys) or request.at.HasField("label") or request.HasField("verified")
 
 
@@ -56,7 +56,7 @@ def _agent_or_all(request: Any) -> Iterable[Need]:
     return (Need(READ, request.namespace, request.agent_id, bool(request.agent_id)),)
 
 
-def _beginning(request: Any) -> Iterable[Need]:
+def _agent_prefix(request: Any) -> Iterable[Need]:
     """Reads all agents with the prefix."""
     return (Need(READ, request.namespace, request.prefix, False),)
 
@@ -66,9 +66,9 @@ def _namespace(request: Any) -> Iterable[Need]:
 
 
 def _agent_if_named(request: Any) -> Iterable[Need]:
-    """An agent's labels, faults and runs are not for everybody.
+    """An agent's labels, verification errors and runs require read permission.
 
-    Without an agent, numbers and hashes are; and of runs the service leaves out those of others.
+    Without an agent, commit numbers and hashes are public, and the service filters the runs.
     """
     return _agent(request) if request.agent_id else ()
 
@@ -84,7 +84,7 @@ def _both_agents(request: Any) -> Iterable[Need]:
 
 def _replay(request: Any) -> Iterable[Need]:
     if not (request.namespace or request.proof_only):
-        # Everything has the changes of users and roles in it, too.
+        # The full log includes the changes to users and roles.
         return Need(READ), Need(ADMIN)
     # A proof holds the names of all that the transaction wrote, and of what it had read.
     if request.with_proof or request.proof_only:
@@ -99,11 +99,11 @@ def _lease(request: Any) -> Iterable[Need]:
 ADD: Final = Action.ADD.value
 
 BY_OPERATION: Final[Needs] = _nothing
-"""`needs_of` says it, for each transaction."""
+"""Determined per transaction by `needs_of`."""
 BY_ROW: Final[Needs] = _nothing
-"""The service leaves out, or refuses, what the caller may not read."""
+"""The service filters out, or rejects, what the caller may not read."""
 BY_LEADER: Final[Needs] = _nothing
-"""The native call that it becomes needs it, wherever the leader is."""
+"""Checked by the leader, on the v2 call that this is translated to."""
 
 _METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
     STATE_SERVICE: {
@@ -131,7 +131,7 @@ _METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
         "GetCursor": BY_ROW,
         "ListCursors": BY_ROW,
         "Activity": _agent,
-        "RecentAgents": _beginning,
+        "RecentAgents": _agent_prefix,
         "RecentRuns": _agent_if_named,
         "ListRules": _namespace,
         "PreviewRule": _namespace,
@@ -175,13 +175,13 @@ NEEDS: Final[Mapping[str, Needs]] = {
 
 
 def needs_of(transaction: Transaction) -> Iterator[Need]:
-    """What a checked transaction needs: to write what it writes, and to read what it is about.
+    """The permissions that a validated transaction requires.
 
-    A condition needs the right to read, for its failure tells what is there; so does a sum.
+    Preconditions and increments require read permission, because their results reveal the value.
     """
     for operation in transaction.operations:
         if system_records.is_system_record(operation.agent_id, operation.key):
-            yield from _of_mark(operation)
+            yield from _system_record_needs(operation)
             continue
         yield Need(WRITE, operation.namespace, operation.agent_id)
         if operation.action == ADD:
@@ -192,29 +192,29 @@ def needs_of(transaction: Transaction) -> Iterator[Need]:
         elif condition.agent_id[:1] != system_records.PREFIX:
             # A lease that must be held, or the version of a label.
             yield Need(WRITE, condition.namespace, condition.agent_id)
-    for one in transaction.ranges:
-        yield Need(READ, one.namespace, one.agent_id)
+    for key_range in transaction.ranges:
+        yield Need(READ, key_range.namespace, key_range.agent_id)
 
 
-def _of_mark(operation: Operation) -> Iterator[Need]:
+def _system_record_needs(operation: Operation) -> Iterator[Need]:
     namespace, agent_id, key = operation.namespace, operation.agent_id, operation.key
     if namespace == system_records.access.NAMESPACE:
         yield Need(ADMIN)
     elif agent_id == system_records.RULES:
         yield Need(ADMIN, namespace, "", False)
     elif agent_id == system_records.CURSORS:
-        mark = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
+        record = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
         # A deletion names no agent: the caller checks it against the stored cursor.
-        if isinstance(mark, system_records.Cursor) and not mark.deleted:
-            yield Need(READ, namespace, mark.agent_id, bool(mark.agent_id))
+        if isinstance(record, system_records.Cursor) and not record.deleted:
+            yield Need(READ, namespace, record.agent_id, bool(record.agent_id))
     elif key in (system_records.REMOVED, system_records.ERASED):
         yield Need(ERASE, namespace, agent_id)
     else:
         yield Need(WRITE, namespace, agent_id)
         if key == system_records.FORK:
-            mark = system_records.decode_system_record(
+            record = system_records.decode_system_record(
                 agent_id, key, operation.kind, operation.value
             )
             yield Need(
-                READ, namespace, mark.parent_id if isinstance(mark, system_records.Fork) else ""
+                READ, namespace, record.parent_id if isinstance(record, system_records.Fork) else ""
             )

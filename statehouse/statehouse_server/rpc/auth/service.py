@@ -1,4 +1,4 @@
-"""Implements statehouse.v2.AccessService, but for the replay of its changes."""
+"""Implements statehouse.v2.AccessService, except for ReplayAccess."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ class AccessService:
             response = access_pb2.ListAccessResponse(served_at=view.commit_ts)
             for name, grants in BUILT_IN.items():
                 response.roles.add(role=system_records.role_to_wire(Role(name, grants)))
-            for mark, record in view.access_records():
-                facts: dict[str, Any] = {
+            for entry, record in view.access_records():
+                fields: dict[str, Any] = {
                     "version": record.version,
                     "commit_ts": record.commit_ts,
                     "committed_at_us": record.committed_at_us,
                 }
-                if isinstance(mark, Revocation) and mark.owner:
-                    response.banned_earlier.append(system_records.ban_to_wire(mark))
-                elif isinstance(mark, Revocation):
-                    response.banned.append(mark.serial)
-                elif isinstance(mark, User):
-                    response.users.add(user=system_records.user_to_wire(mark), **facts)
+                if isinstance(entry, Revocation) and entry.owner:
+                    response.banned_earlier.append(system_records.ban_to_wire(entry))
+                elif isinstance(entry, Revocation):
+                    response.banned.append(entry.serial)
+                elif isinstance(entry, User):
+                    response.users.add(user=system_records.user_to_wire(entry), **fields)
                 else:
-                    response.roles.add(role=system_records.role_to_wire(mark), **facts)
+                    response.roles.add(role=system_records.role_to_wire(entry), **fields)
             return response
 
     async def check_access(
@@ -60,19 +60,19 @@ class AccessService:
         if request.verb not in VERBS:
             raise RequestError(
                 Reason.INVALID_ARGUMENT,
-                f"there is no verb {request.verb!r:.40}; use one of {', '.join(VERBS)}",
+                f"unknown verb {request.verb!r:.40}; use one of {', '.join(VERBS)}",
             )
         name = request.user or caller.user
         exact = bool(request.agent_id)
         need = Need(request.verb, request.namespace, request.agent_id, exact)
         with await self._view(request) as view:
-            found = [mark for mark, _ in view.access_records()]
+            records = [entry for entry, _ in view.access_records()]
             response = access_pb2.CheckAccessResponse(user=name, served_at=view.commit_ts)
         if name != caller.user:
             caller.require([Need(ADMIN)])
         roles = dict(BUILT_IN)
-        roles.update({role.name: role.grants for role in found if isinstance(role, Role)})
-        users = [user for user in found if isinstance(user, User)]
+        roles.update({role.name: role.grants for role in records if isinstance(role, Role)})
+        users = [user for user in records if isinstance(user, User)]
         response.allowed = not users
         for user in users:
             if user.name == name:

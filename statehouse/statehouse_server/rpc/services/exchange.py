@@ -20,8 +20,8 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-from statehouse_server.rpc.auth.authorization import ANYBODY
-from statehouse_server.rpc.auth.requirements import tells_of_agent
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.requirements import reveals_agent
 from statehouse_server.rpc.backpressure.replies import Replies
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
 from statehouse_server.rpc.handlers import Context, counted, failure_of, refuse
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterable, Iterator, Sequence
 
     from statehouse_server.core.model import Committed, Submission
-    from statehouse_server.rpc.auth.authentication import Guard
+    from statehouse_server.rpc.auth.authentication import AccessController
     from statehouse_server.rpc.auth.authorization import Caller
     from statehouse_server.rpc.backend import CommitCallback, StateView
     from statehouse_server.rpc.backpressure.request_budget import Inbox
@@ -79,12 +79,12 @@ class Exchange:
     """The exchange streams of one node."""
 
     def __init__(
-        self, reads: Reads, inbox: Inbox, outbox: Outbox, guard: Guard | None = None
+        self, reads: Reads, inbox: Inbox, outbox: Outbox, controller: AccessController | None = None
     ) -> None:
         self._reads = reads
         self._inbox = inbox
         self._outbox = outbox
-        self._guard = guard
+        self._controller = controller
         self._streams: set[_Stream] = set()
         self._ending = False
 
@@ -100,10 +100,10 @@ class Exchange:
 
     async def _serve(self, _requests: AsyncIterable[bytes], context: Context) -> None:
         try:
-            caller = ANYBODY
-            if self._guard is not None:
-                caller = await self._guard.caller(context)
-                self._guard.judge(caller, _EXCHANGE.path, None)
+            caller = UNRESTRICTED
+            if self._controller is not None:
+                caller = await self._controller.caller(context)
+                self._controller.authorize(caller, _EXCHANGE.path, None)
         except RequestError as failure:
             await refuse(context, failure)
         stream = _Stream(self._reads, self._inbox, self._outbox, context, caller)
@@ -225,7 +225,7 @@ class _Stream:
                     made = submission(call.commit, backend, self._caller)
                     commits.append((made, partial(complete, call_id, started_s)))
                 else:
-                    if self._caller.is_judged:
+                    if self._caller.is_restricted:
                         self._caller.spend_read()
                     read = _read_of(call_id, kind, call, started_s)
                     if read.request.at.time_us:
@@ -281,7 +281,7 @@ class _Stream:
         reply = response.replies.add()
         reply.id = read.call_id
         try:
-            if read.kind == "get" or tells_of_agent(read.request):
+            if read.kind == "get" or reveals_agent(read.request):
                 self._caller.require_read(read.request.namespace, read.request.agent_id)
             if is_alone:
                 await self._reads.prove(view, read.request)

@@ -18,7 +18,7 @@ from statehouse_server.core import limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.system_records import Erasure
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.auth.filtering import hide
 from statehouse_server.rpc.backpressure.streaming import at_most
 from statehouse_server.rpc.services import points
@@ -162,7 +162,7 @@ class HistoryService:
                 yield message
 
     async def explain(
-        self, request: history_pb2.ExplainRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.ExplainRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id, request.key
         validation.check_names(*names)
@@ -178,7 +178,7 @@ class HistoryService:
                 shown = [_with_inputs_cut(row, request.key) for row in rows[:left]]
                 left -= len(shown)
                 commits = [history.explained_to_wire(row) for row in shown]
-                for commit in commits if caller.is_judged else ():
+                for commit in commits if caller.is_restricted else ():
                     hide(commit, caller)
                 truncated = len(shown) < len(rows)
                 return history_pb2.ExplainResponse(
@@ -193,7 +193,7 @@ class HistoryService:
     # -- Forks
 
     async def lineage(
-        self, request: history_pb2.LineageRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.LineageRequest, caller: Caller = UNRESTRICTED
     ) -> history_pb2.LineageResponse:
         names = request.namespace, request.agent_id
         validation.check_scope(*names, "")
@@ -211,7 +211,7 @@ class HistoryService:
     # -- Cursors
 
     async def get_cursor(
-        self, request: history_pb2.GetCursorRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.GetCursorRequest, caller: Caller = UNRESTRICTED
     ) -> history_pb2.GetCursorResponse:
         validation.check_namespace(request.namespace)
         validation.check_name(request.name, "name")
@@ -225,7 +225,7 @@ class HistoryService:
             )
 
     async def list_cursors(
-        self, request: history_pb2.ListCursorsRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.ListCursorsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         validation.check_namespace(request.namespace)
         async with self._reads.view(request) as view:
@@ -267,7 +267,7 @@ class HistoryService:
                 yield message
 
     async def preview_erasure(
-        self, request: history_pb2.PreviewErasureRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.PreviewErasureRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         namespace, agent_id = request.namespace, request.agent_id
         erasure = Erasure(request.erasure.key, request.erasure.prefix, request.erasure.before)

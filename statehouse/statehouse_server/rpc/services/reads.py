@@ -148,14 +148,14 @@ class Reads:
         """
         for agent, prove in _proofs(view, request, queries).items():
             while next(prove(), _PROVEN) is not _PROVEN:
-                under_way = self._under_way.get(agent)
-                if under_way is None:
+                in_flight = self._under_way.get(agent)
+                if in_flight is None:
                     async with aclosing(self._prove_agent(agent, prove())) as proof:
                         async for _ in proof:
                             yield
                     break
-                while not under_way.done():
-                    await asyncio.wait((under_way,), timeout=QUIET_S)
+                while not in_flight.done():
+                    await asyncio.wait((in_flight,), timeout=QUIET_S)
                     yield
 
     async def _prove_agent(

@@ -11,8 +11,8 @@ from statehouse_proto.v2 import history_pb2
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.query_results import NextPage
-from statehouse_server.rpc.auth.authorization import ANYBODY
-from statehouse_server.rpc.auth.filtering import hide_maker
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.filtering import hide_author
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.points import LabelScope
 from statehouse_server.rpc.wire import state
@@ -81,7 +81,7 @@ class RecentActivity:
                 yield message
 
     async def recent_runs(
-        self, request: history_pb2.RecentRunsRequest, caller: Caller = ANYBODY
+        self, request: history_pb2.RecentRunsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         if request.agent_id:
             validation.check_scope(request.namespace, request.agent_id, "")
@@ -173,7 +173,7 @@ def _fill_run(
     for shown, event in ((message.first, row.first), (message.last, row.last)):
         state.fill_event(shown, event)
         if not any(caller.sees(one.namespace, one.agent_id) for one in event.body.operations):
-            hide_maker(shown)
+            hide_author(shown)
     message.agents.extend([agent for agent in row.agents if caller.sees(namespace, agent)])
 
 

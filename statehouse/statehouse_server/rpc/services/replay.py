@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records import access
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.events import EventReader, EventScope
@@ -40,11 +40,11 @@ class Replays:
         self._followers = followers
 
     async def replay(
-        self, request: state_pb2.ReplayRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         """Yields encoded ReplayResponses; the last one of a range names its end."""
         scope, stale = _checked(request), is_stale(request.consistency)
-        if request.with_reads and caller.is_judged:
+        if request.with_reads and caller.is_restricted:
             # Even if the caller may read everything now: that may change while it follows.
             scope = replace(scope, caller=caller)
         if request.follow and scope.agent_id is not None:

@@ -14,7 +14,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
 from statehouse_server.core.model import Submission
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.services import point_reads, queries
 from statehouse_server.rpc.services.points import LabelScope
 from statehouse_server.rpc.services.queries import FoundRecord, page_of
@@ -47,7 +47,7 @@ class StateService:
         self.replay = replays.replay
 
     async def commit(
-        self, request: state_pb2.CommitRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.CommitResponse:
         backend = self._reads.backend
         committing = backend.commit(submission(request, backend, caller))
@@ -139,7 +139,7 @@ class StateService:
         return self._reads.resolve(view, query, "at", LabelScope(query.namespace, query.agent_id))
 
     async def list_agents(
-        self, request: state_pb2.ListAgentsRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.ListAgentsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         validation.check_namespace(request.namespace)
         if request.prefix:
@@ -197,7 +197,7 @@ class StateService:
         return state_pb2.WaitForLeaseResponse(ended=ended)
 
     async def list_namespaces(
-        self, request: state_pb2.ListNamespacesRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.ListNamespacesRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         async with self._reads.view(request) as view:
 
@@ -210,13 +210,13 @@ class StateService:
 
 
 def submission(
-    request: state_pb2.CommitRequest, backend: Backend, caller: Caller = ANYBODY
+    request: state_pb2.CommitRequest, backend: Backend, caller: Caller = UNRESTRICTED
 ) -> Submission:
     """The submission for a request.
 
     Refuses transactions that are invalid or too new, and what the caller may not do.
     """
-    if caller.is_judged:
+    if caller.is_restricted:
         # First: to refuse what is invalid costs nearly as much as to commit it.
         caller.spend_commit(request)
     transaction, marked = commits.transaction_from_wire(request)
@@ -225,8 +225,8 @@ def submission(
         level = feature_levels.needed_by(transaction)
         if level > feature_levels.LEVEL_MIN:
             backend.require_level(level)
-    if caller.is_judged:
-        caller.judge(transaction)
+    if caller.is_restricted:
+        caller.authorize(transaction)
     return Submission(
         op_id.born_at, op_id.acknowledged_through, encoded, caller.user, read_at=request.read_at
     )

@@ -17,7 +17,7 @@ from statehouse_server import status as lifecycle
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.v1 import values
 from statehouse_server.rpc.v1.leader_route import check_size, repeated
 from statehouse_server.rpc.v1.staging import Identity, Staging
@@ -126,7 +126,7 @@ class V1Gateway:
         self._staging.stage(request.txn_id, operation, self._monotonic_s())
 
     async def commit(
-        self, request: v1.CommitRequest, caller: Caller = ANYBODY
+        self, request: v1.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> v1.CommitResponse:
         known = self._staging.commit_ts_of(request.txn_id)
         if known is not None:
@@ -179,12 +179,12 @@ class V1Gateway:
         return v1.AbortResponse()
 
     async def get_state(
-        self, request: v1.GetStateRequest, caller: Caller = ANYBODY
+        self, request: v1.GetStateRequest, caller: Caller = UNRESTRICTED
     ) -> v1.GetStateResponse:
         return v1.GetStateResponse(**await self._get(request, 0, caller))
 
     async def get_state_at_version(
-        self, request: v1.GetStateAtVersionRequest, caller: Caller = ANYBODY
+        self, request: v1.GetStateAtVersionRequest, caller: Caller = UNRESTRICTED
     ) -> v1.GetStateAtVersionResponse:
         if request.version == 0:  # no such version, but 0 means "latest" to the native service
             return v1.GetStateAtVersionResponse()
@@ -219,7 +219,7 @@ class V1Gateway:
         return state
 
     async def list_keys(
-        self, request: v1.ListKeysRequest, caller: Caller = ANYBODY
+        self, request: v1.ListKeysRequest, caller: Caller = UNRESTRICTED
     ) -> v1.ListKeysResponse:
         keys = await self._route.keys(
             state_pb2.ListKeysRequest(
@@ -230,7 +230,7 @@ class V1Gateway:
         return _fitting(v1.ListKeysResponse(keys=keys))
 
     async def scan_prefix(
-        self, request: v1.ScanPrefixRequest, caller: Caller = ANYBODY
+        self, request: v1.ScanPrefixRequest, caller: Caller = UNRESTRICTED
     ) -> v1.ScanPrefixResponse:
         native = state_pb2.ScanRequest(
             namespace=request.namespace or DEFAULT_NAMESPACE,
@@ -246,7 +246,7 @@ class V1Gateway:
         return _fitting(v1.ScanPrefixResponse(entries=await repeated(read)))
 
     async def replay(
-        self, request: v1.ReplayRequest, caller: Caller = ANYBODY
+        self, request: v1.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[v1.ReplayEvent, None]:
         namespace = request.namespace or DEFAULT_NAMESPACE
         validation.check_scope(namespace, request.agent_id, "")

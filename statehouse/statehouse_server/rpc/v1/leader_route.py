@@ -17,7 +17,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-from statehouse_server.rpc.auth.authorization import ANYBODY
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.auth.requirements import NEEDS
 
 if TYPE_CHECKING:
@@ -74,14 +74,14 @@ class LeaderRoute:
         self._channels = channels
 
     async def commit(
-        self, request: state_pb2.CommitRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.CommitResponse:
         unary = self._unary("Commit", partial(self._local.commit, caller=caller), request, caller)
         response: state_pb2.CommitResponse = await unary
         return response
 
     async def get(
-        self, request: state_pb2.GetRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.GetRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.GetResponse:
         response: state_pb2.GetResponse = await self._unary("Get", self._local.get, request, caller)
         return response
@@ -90,16 +90,18 @@ class LeaderRoute:
         """The cluster's last commit_ts, or a later one."""
         # Reading no keys is the cheapest linearizable read, and needs no right.
         request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
-        unary = self._unary("GetMany", self._local.get_many, request, ANYBODY)
+        unary = self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)
         response: state_pb2.GetManyResponse = await unary
         return response.served_at
 
-    async def keys(self, request: state_pb2.ListKeysRequest, caller: Caller = ANYBODY) -> list[str]:
+    async def keys(
+        self, request: state_pb2.ListKeysRequest, caller: Caller = UNRESTRICTED
+    ) -> list[str]:
         pages = await self._collect("ListKeys", self._local.list_keys, request, caller)
         return [key for page in pages for key in page.keys]
 
     async def records(
-        self, request: state_pb2.ScanRequest, caller: Caller = ANYBODY
+        self, request: state_pb2.ScanRequest, caller: Caller = UNRESTRICTED
     ) -> list[state_pb2.Record]:
         pages = await self._collect("Scan", self._local.scan, request, caller)
         return [record for page in pages for record in page.records]
@@ -129,7 +131,7 @@ class LeaderRoute:
         self,
         request: state_pb2.ReplayRequest,
         convert: Callable[[state_pb2.Event], Awaitable[Result]],
-        caller: Caller = ANYBODY,
+        caller: Caller = UNRESTRICTED,
     ) -> AsyncGenerator[Result, None]:
         """Yields the events of a range, converted, each once, across changes of the leader.
 

@@ -92,7 +92,7 @@ def test_a_page_that_fails_tells_nothing_of_the_cause(caplog):
     answer = answers(b"GET /broken HTTP/1.1\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 500 ")
     assert b"secret" not in answer
-    assert "A page failed" in caplog.text
+    assert "HTTP handler failed" in caplog.text
 
 
 def test_a_request_without_end_is_cut_off():
@@ -141,7 +141,7 @@ def test_a_probe_is_answered_while_others_hold_every_connection():
 def test_other_machines_are_answered_encrypted_and_only_known_clients_see_all(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("statehouse_cluster.network.certificates._LOOK_S", 0.0)
+    monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
     authority = Authority(tmp_path)
     node = authority.node("n1")
     ada = authority.make("user/ada")

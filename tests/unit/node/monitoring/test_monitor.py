@@ -108,10 +108,10 @@ def test_calls_are_counted_by_method_and_code_however_they_come(tmp_path):
                 "HistoryService/Resolve OUT_OF_RANGE": 1,
             }
             duration = "statehouse_request_duration_seconds"
-            assert counted[duration + '_bucket{method="StateService/Get",le="+Inf"}'] == 2
+            assert counted[duration + '_bucket{le="+Inf",method="StateService/Get"}'] == 2
             assert counted[duration + '_count{method="StateService/Get"}'] == 2
             assert (
-                counted['statehouse_requests_total{method="StateService/Get",code="INTERNAL"}'] == 0
+                counted['statehouse_requests_total{code="INTERNAL",method="StateService/Get"}'] == 0
             )
 
     run(scenario)
@@ -172,7 +172,7 @@ def test_labels_cannot_break_out_of_their_quotes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             counted = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
-            assert 'statehouse_build_info{version="1\\"} 5\\n\\\\",git_sha="abc"}' in counted
+            assert 'statehouse_build_info{git_sha="abc",version="1\\"} 5\\n\\\\"}' in counted
 
     run(scenario)
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 from statehouse_server.core.errors import RequestError
-from statehouse_server.rpc.auth.bootstrap_admin import FILE, FirstAdmin
+from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
 from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.helpers.served_node import run, serving
@@ -23,7 +23,7 @@ def test_each_digest_makes_an_admin_once(tmp_path):
             async def look(token=""):
                 if token:
                     (tmp_path / FILE).write_text(digest_of(token).hex())
-                await FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
+                await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
 
             await look()
             assert served.node.access().records == {}
@@ -51,7 +51,7 @@ def test_an_admin_that_was_there_keeps_what_it_had(tmp_path):
             await served.commit({"mark": root})
             await served.commit({"mark": {"user": {"name": "admin", "roles": ["reader"]}}})
             (tmp_path / FILE).write_text(digest_of("lost").hex() + "\n")
-            await FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
+            await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
             (admin,) = admins(served)
             assert admin.roles == ("admin", "reader")
 
@@ -62,7 +62,7 @@ def test_a_file_without_a_digest_is_proposed_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             (tmp_path / FILE).write_text("a token, not its digest")
-            first_admin = FirstAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
+            first_admin = BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
             with pytest.raises(RequestError, match="is invalid"):
                 await first_admin.look()
             await first_admin.look()

@@ -19,7 +19,7 @@ from statehouse_server.core.system_records import Label, access
 from statehouse_server.core.system_records.access import Access, Grant, Quota, Role, Token, User
 from statehouse_server.rpc.auth import authentication as module
 from statehouse_server.rpc.auth import quotas
-from statehouse_server.rpc.auth.authentication import Denials, Guard
+from statehouse_server.rpc.auth.authentication import AccessController, Denials
 from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.oracle.writing import add, mark, transaction, write
@@ -47,7 +47,7 @@ class Node:
         self.rules, self.leading = rules, leads
         self.silent_s = 0.0
         self.refused = []
-        self.counts = SimpleNamespace(refuse_by_quota=self.refused.append)
+        self.counts = SimpleNamespace(count_quota_rejection=self.refused.append)
 
     def access(self):
         return self.rules
@@ -95,7 +95,7 @@ class Call:
 
 
 def guard_of(node, *, clients="tokens", now_us=0, leader=None, bound_s=0):
-    return Guard(node, clients, lambda: now_us, leader or Leader(), bound_s)
+    return AccessController(node, clients, lambda: now_us, leader or Leader(), bound_s)
 
 
 def caller(node, token, now_us=0):
@@ -123,8 +123,8 @@ def test_a_leader_that_may_not_know_the_last_rules_judges_nothing():
 def test_who_may_only_write_learns_no_number_by_adding_to_it():
     drop = Role("drop", (Grant(("write",), "default"),))
     eve = caller(Node(rules(1, drop, user("eve", "drop", "e"))), "e")
-    eve.judge(transaction(write("k"), sequence=1))
-    assert reason(eve.judge, transaction(add("k", 0), sequence=2)) is Reason.NOT_PERMITTED
+    eve.authorize(transaction(write("k"), sequence=1))
+    assert reason(eve.authorize, transaction(add("k", 0), sequence=2)) is Reason.NOT_PERMITTED
 
 
 def test_a_merge_is_judged_in_a_moment_whatever_labels_its_source_has():
@@ -135,7 +135,7 @@ def test_a_merge_is_judged_in_a_moment_whatever_labels_its_source_has():
     node.applied = lambda: nullcontext(view)
     taken = [mark(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
     made = transaction(*taken, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
-    assert reason(caller(node, "e").judge, made) is Reason.NOT_PERMITTED
+    assert reason(caller(node, "e").authorize, made) is Reason.NOT_PERMITTED
     assert 0 < len(seen) < 2000
 
 
@@ -174,13 +174,13 @@ class Certified(Call):
 
 @pytest.mark.parametrize(("clients", "call"), [("tokens", Call), ("certificates", Certified)])
 def test_a_node_that_lags_behind_learns_of_a_new_user_before_it_answers(monkeypatch, clients, call):
-    monkeypatch.setattr(module, "_LEARN_S", 60)
+    monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     node = Node(rules(1, ROOT), leads=False)
 
     async def scenario():
         asyncio.get_running_loop().call_later(0.01, setattr, node, "rules", rules(2, ROOT, ADA))
         caller = await guard_of(node, clients=clients, leader=Leader(last=2)).caller(call("a"))
-        return caller.rights().user
+        return caller.permissions().user
 
     assert asyncio.run(scenario()) == "ada"
 
@@ -191,16 +191,16 @@ def test_who_is_nobody_hears_it_only_from_a_node_that_knows(monkeypatch):
     def answer(leader):
         return reason(asyncio.run, guard_of(behind, leader=leader).caller(Call("wrong")))
 
-    monkeypatch.setattr(module, "_LEARN_S", 60)
+    monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     assert answer(Leader(last=1)) is Reason.NOT_AUTHENTICATED
-    monkeypatch.setattr(module, "_LEARN_S", 0.01)
+    monkeypatch.setattr(module, "_CATCH_UP_S", 0.01)
     assert answer(Leader(last=2)) is answer(Leader(last=None)) is Reason.NOT_READY
     # Nor does one where the first user is still to come.
     assert reason(caller, Node(Access()), "a") is Reason.NOT_READY
 
 
 def test_strangers_who_come_together_cost_the_leader_two_questions(monkeypatch):
-    monkeypatch.setattr(module, "_LEARN_S", 60)
+    monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     leader = Leader()
 
     async def scenario():
@@ -214,7 +214,7 @@ def test_strangers_who_come_together_cost_the_leader_two_questions(monkeypatch):
 
 
 def judged(guard, token, request, path=LIST_RULES):
-    guard.judge(known_to(guard, token), path, request)
+    guard.authorize(known_to(guard, token), path, request)
 
 
 def test_only_the_leader_denies_what_it_would_answer():
@@ -246,7 +246,7 @@ def test_a_node_that_hears_no_leader_ends_stale_reads_where_there_are_rules():
     read()
     for node.silent_s, since in ((301.0, "for 301 s"), (math.inf, "since its start")):
         with pytest.raises(
-            RequestError, match=f"heard no leader {since}.*; ask another node"
+            RequestError, match=f"no contact with a leader {since}.*; use another node"
         ) as failed:
             read()
         assert failed.value.reason is Reason.NOT_READY
@@ -287,7 +287,7 @@ def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_the
     commit()
     commit()
     with pytest.raises(
-        RequestError, match=r"eve has used up commits_per_s = 2.* in 0.001 s"
+        RequestError, match=r"eve exceeded the quota commits_per_s = 2.* in 0.001 s"
     ) as refused:
         commit()
     assert refused.value.reason is Reason.OVERLOADED
@@ -323,7 +323,7 @@ def test_who_follows_more_than_a_new_quota_allows_loses_only_the_surplus():
             others.enter_context(stream.following())
         role = Role("few", quota=Quota(followers=2))
         node.rules = rules(2, role, ROOT, replace(eve, roles=("few", "reader")))
-        with pytest.raises(RequestError, match=r"followers = 2, .* end another one first"):
+        with pytest.raises(RequestError, match=r"followers = 2; close a watch first"):
             streams[0].recheck()
         first.close()
         for stream in streams[1:]:

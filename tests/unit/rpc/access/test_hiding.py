@@ -28,7 +28,7 @@ EXCHANGE = methods(SERVICES["state"])["Exchange"]
 class Clerk(Caller):
     """May read everything, or else agent a only."""
 
-    is_judged = True
+    is_restricted = True
     sees_all = False
 
     def sees(self, namespace, agent_id):
@@ -161,7 +161,7 @@ def test_no_agent_is_looked_through_for_somebody_who_may_not_read_it(tmp_path, m
 
     async def scenario():
         async with serving(tmp_path) as node:
-            node.server._exchange._guard = SimpleNamespace(caller=caller, judge=print)
+            node.server._exchange._controller = SimpleNamespace(caller=caller, authorize=print)
             looked_at = []
             monkeypatch.setattr(
                 StateView, "prove", lambda _, *names: looked_at.append(names[1]) or iter(())

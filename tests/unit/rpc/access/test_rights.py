@@ -43,7 +43,7 @@ def test_only_what_changed_is_looked_up_again():
     third = rules(look, late, ada, Revocation("1f"), before=second)
     assert third.of_user("ada").may_read("default", "x")
     assert third.of_user("bob") is None
-    assert third.banned == ({"1f"}, {})
+    assert third.revoked == ({"1f"}, {})
     assert third.of_token(digest_of(first.node_token)) == (None, 0)
     assert third.of_token(digest_of(third.node_token))[0].user == NODE
 

@@ -375,7 +375,7 @@ def test_a_leader_without_room_hands_the_lead_to_a_member_with_some(tmp_path):
             third = replace(other, member=replace(other.member, name="n3"), match_index=7)
             members = (replace(own, has_room=False), other, third)
             node.consensus._status = replace(status, members=members)
-            with pytest.raises(CallError, match="n3 is asked to lead instead") as refused:
+            with pytest.raises(CallError, match="transferring leadership to n3") as refused:
                 await node.commit(("a", "k", "1"))
             assert refused.value.reason == "REASON_NO_LEADER"
             while node.node.leads():  # `run` bounds it
@@ -454,7 +454,7 @@ def test_a_fault_is_internal_and_tells_nothing_of_the_inside(tmp_path, caplog):
                 raise LookupError("secret inside")
 
             # What ends by itself is looked up, too, and there a fault stops the node.
-            node.node._endings.follow(leads=False)
+            node.node._expiry.set_leading(leads=False)
             node.node._store.view = broken
             refused = await node.expect_error("state", "Get", **KEY)
             assert (refused.code, refused.reason) == (Code.INTERNAL, "REASON_INTERNAL")
