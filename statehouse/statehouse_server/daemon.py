@@ -188,9 +188,9 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         git_sha(),
         now_us=clock,
         consistency_check_interval_s=settings.consistency_check_interval_s,
-        secure=Path(settings.certs_dir) if settings.certs_dir else None,
+        certs_dir=Path(settings.certs_dir) if settings.certs_dir else None,
         max_stale_read_time_s=settings.max_stale_read_time_s,
-        **({} if certificates is None else {"ban": certificates.set_revocations}),
+        **({} if certificates is None else {"set_revocations": certificates.set_revocations}),
     )
     node.start()
     monitor = None

@@ -1,4 +1,4 @@
-"""Declares what the services need from the node: `node/node.py` implements it, tests fake it."""
+"""The interface between the RPC services and the node. `node/node.py` implements it."""
 
 from __future__ import annotations
 
@@ -25,84 +25,81 @@ class MethodCounts(Protocol):
     """Counts the calls of one method for monitoring."""
 
     def end(self, code: str, started_s: float) -> None:
-        """Counts a call that ended with gRPC's code of this name.
-
-        started_s: when it arrived, by the monotonic clock.
-        """
+        """Count a completed call, given its gRPC status code and monotonic start time."""
 
     def end_all(self, all_started_s: Sequence[float]) -> None:
-        """Counts calls that succeeded, by when they arrived."""
+        """Count successful calls, given their monotonic start times."""
 
 
 class Counts(Protocol):
-    """Counts for monitoring what the services do."""
+    """The monitoring counters that the services update."""
 
     def of_method(self, path: str) -> MethodCounts:
-        """What counts the calls of this method, /package.Service/Name."""
+        """Return the counters of the method /package.Service/Name."""
 
     def count_quota_rejection(self, name: str) -> None:
-        """Counts a call that was refused by this quota of a role."""
+        """Count a call rejected by the named quota."""
 
     def confirm_history(self) -> None:
-        """Notes that a majority has this node's history."""
+        """Record that a quorum has confirmed this node's history."""
 
 
 class Backend(Protocol):
     """The node as its services see it.
 
-    All methods run on the event loop and never block it. They refuse a call by raising
+    All methods run on the event loop and never block it. They reject a call by raising
     `core.errors.RequestError`; any other exception is a bug.
     """
 
     def submit(self, commits: Sequence[tuple[Submission, CommitCallback]]) -> None:
-        """Proposes commits together; refusals may reach their callbacks before it returns."""
+        """Propose a batch of commits. Errors may reach the callbacks before this returns."""
 
     async def commit(self, submission: Submission) -> Committed:
         """Proposes a commit and returns its outcome; cancelling does not undo the proposal."""
 
     def require_level(self, level: int) -> None:
-        """Refuses a call that needs a later feature level than the cluster has."""
+        """Raise if the cluster has not reached this feature level."""
 
     def require_leading(self) -> None:
-        """Refuses a call unless this node leads and has applied all that was committed before."""
+        """Raise unless this node is the leader and has applied all earlier commits."""
 
     def access(self) -> Access:
-        """Who may do what, as far as this node has applied it; the same object until it changes."""
+        """The applied users and roles. Returns the same object until they change."""
 
     def applied(self) -> StateView:
-        """The state as this node has applied it; close it."""
+        """A view of the applied state. The caller must close it."""
 
     def is_committing(self) -> bool:
-        """Whether commits proposed here wait for their outcome, or did a moment ago."""
+        """Whether commits are in flight, or were very recently."""
 
     async def view(self, *, stale: bool, through_us: int = 0) -> StateView:
-        """The applied state; unless `stale`, proven to hold every commit made before this call.
+        """A view of the applied state, which is linearizable unless `stale` is set.
 
-        through_us: a time that has passed. Unless `stale`, the view then also holds every commit
-        that may still get this time or an earlier one.
+        If `through_us`, a time in the past, is given, a linearizable view also includes every
+        commit that may still get a timestamp up to it.
         """
 
     async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
         """Returns once a commit after `commit_ts` is applied.
 
-        Fails when this node stops or, unless `stale`, when it no longer leads.
+        Fails if this node stops or, unless `stale`, loses leadership.
         """
 
     async def wait_for_lease(self, key: bytes, timeout_s: float) -> bool:
-        """Returns whether the lease that is held now has ended, or this node's lead, in time."""
+        """Wait until the current lease is released or leadership is lost. False on timeout."""
 
     def leads(self) -> bool:
-        """Whether this node can answer commits and linearizable reads."""
+        """Whether this node can serve commits and linearizable reads."""
 
     def leader_silent_s(self) -> float:
-        """How long this node has neither led nor heard a leader; infinite: not since its start."""
+        """Seconds since this node was, or heard from, a leader. Infinite if it never has."""
 
     def leader(self) -> LeaderHint | None:
         """The leader, which may be this node; None when unknown."""
 
     @property
     def phase(self) -> Phase:
-        """What the status says, too, at a fraction of its cost."""
+        """The lifecycle phase. Much cheaper than `status`."""
 
     def status(self) -> NodeStatus: ...
 
@@ -110,19 +107,19 @@ class Backend(Protocol):
     def counts(self) -> Counts: ...
 
     def fail(self, error: Exception) -> None:
-        """Stops this node for good: `error` says why its data cannot be trusted."""
+        """Stop this node permanently, because `error` means its data cannot be trusted."""
 
     def copy_state(self, known: Collection[bytes]) -> AsyncGenerator[CopyPart, None]:
-        """Copies the state of this node, leader or not; leaves out files with a known fingerprint.
+        """Stream a checkpoint of this node, skipping files whose fingerprint is in `known`.
 
-        Yields None while it has nothing yet, then what it copies, then the bytes of the files.
+        Yields None until it is ready, then its manifest, then the bytes of its files.
         """
 
     def add_member(self, peer_address: str) -> AsyncGenerator[AddStep, None]:
-        """Adds the node that listens there; yields its progress until it votes."""
+        """Add the node at this address, and yield its progress until it is a voter."""
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         """Removes a member; returns those that remain."""
 
     async def transfer(self, name: str) -> LeaderHint:
-        """Hands leadership to this member, or to the most up-to-date one if `name` is empty."""
+        """Transfer leadership to this member, or to the most up-to-date one if `name` is empty."""

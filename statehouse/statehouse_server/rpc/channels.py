@@ -1,7 +1,7 @@
-"""Calls the native services of other nodes.
+"""gRPC channels for calling the v2 services of other nodes.
 
-A refusal raises the `RequestError` that the other node sent. A broken or stalled connection raises
-OUTCOME_UNKNOWN: the other node may have carried out the call.
+An error response raises the `RequestError` that the other node sent. A broken or stalled connection
+raises OUTCOME_UNKNOWN, because the other node may have executed the call.
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ _OPTIONS = (
 Metadata = tuple[tuple[str, str], ...] | None
 Pem = tuple[bytes, bytes, bytes]
 Certificates = Callable[[], Pem]
-"""The present authority, certificate and key of the node, in PEM."""
+"""Returns the node's current CA bundle, certificate and key, in PEM."""
 
 
 def server_credentials(
     certificates: Certificates, *, asks_clients: bool = True
 ) -> grpc.ServerCredentials:
-    """Shows the newest certificate of the node at each connection.
+    """Build server credentials that pick up renewed certificates on each connection.
 
-    asks_clients: demands one of each client, too.
+    `asks_clients` requires client certificates (mutual TLS).
     """
 
     def configuration(
-        authority: bytes, certificate: bytes, key: bytes
+        ca_bundle: bytes, certificate: bytes, key: bytes
     ) -> grpc.ServerCertificateConfiguration:
-        return grpc.ssl_server_certificate_configuration([(key, certificate)], authority)
+        return grpc.ssl_server_certificate_configuration([(key, certificate)], ca_bundle)
 
     used = certificates()
 
@@ -75,9 +75,9 @@ class Channels:
     def __init__(self, certificates: Certificates | None = None) -> None:
         self._certificates = certificates
         self.token: Callable[[], str] = str
-        """Returns what this node proves itself with to others; empty: its certificate."""
+        """Returns the token this node authenticates with. Empty if it uses its certificate."""
         self._channels: OrderedDict[tuple[str, Pem | None], grpc.aio.Channel] = OrderedDict()
-        """By address, and by what they were made with: a channel keeps its certificates."""
+        """Keyed by address and certificates, because a channel cannot change its certificates."""
         self._closing: set[asyncio.Task[None]] = set()
 
     async def unary(
@@ -91,7 +91,7 @@ class Channels:
     ) -> Any:
         """Sends a request and returns the response; `timeout_s` bounds the whole call.
 
-        metadata: says for whom this node speaks; None: for itself.
+        `metadata` carries the credentials of a forwarded call. None calls as this node.
         """
         call = self._channel(address).unary_unary(
             method.path,
@@ -99,7 +99,9 @@ class Channels:
             response_deserializer=method.response.FromString,
         )
         with _failures(address):
-            return await call(request, timeout=timeout_s, metadata=metadata or self._own())
+            return await call(
+                request, timeout=timeout_s, metadata=metadata or self._own_credentials()
+            )
 
     async def stream(
         self,
@@ -116,7 +118,7 @@ class Channels:
             request_serializer=method.request.SerializeToString,
             response_deserializer=method.response.FromString,
         )
-        call = start(request, metadata=metadata or self._own())
+        call = start(request, metadata=metadata or self._own_credentials())
         messages = aiter(call)
         try:
             while True:
@@ -129,7 +131,7 @@ class Channels:
         finally:
             call.cancel()
 
-    def _own(self) -> Metadata:
+    def _own_credentials(self) -> Metadata:
         token = self.token()
         return (("authorization", f"Bearer {token}"),) if token else None
 
@@ -147,8 +149,8 @@ class Channels:
             if pem is None:
                 channel = grpc.aio.insecure_channel(address, options=_OPTIONS)
             else:
-                authority, certificate, key = pem
-                credentials = grpc.ssl_channel_credentials(authority, key, certificate)
+                ca_bundle, certificate, key = pem
+                credentials = grpc.ssl_channel_credentials(ca_bundle, key, certificate)
                 channel = grpc.aio.secure_channel(address, credentials, options=_OPTIONS)
             self._channels[address, pem] = channel
             if len(self._channels) > _CHANNELS_MAX:
@@ -169,7 +171,7 @@ def _failures(address: str) -> Iterator[None]:
         yield
     except TimeoutError:
         raise RequestError(
-            Reason.OUTCOME_UNKNOWN, f"node at {address} did not answer in time"
+            Reason.OUTCOME_UNKNOWN, f"node at {address} did not respond in time"
         ) from None
     except grpc.aio.AioRpcError as error:
         raise _failure(error, address) from None
@@ -185,5 +187,5 @@ def _failure(error: grpc.aio.AioRpcError, address: str) -> RequestError:
     if failure is not None:
         return failure
     return RequestError(
-        Reason.OUTCOME_UNKNOWN, f"node at {address} did not answer: {error.code().name} {text}"
+        Reason.OUTCOME_UNKNOWN, f"node at {address} did not respond: {error.code().name} {text}"
     )

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 _log = Log("divergence")
 
 DOUBTS_MAX = 3
-"""Doubtful rounds in a row after which the node stops."""
+"""The node stops after this many consecutive DOUBTFUL rounds."""
 
-_ANSWER_S = 2.0
+_TIMEOUT_S = 2.0
 _RETRY_S = 1.0
 """Pause after an inconclusive round."""
 
@@ -36,7 +36,7 @@ _RESOLVE = methods(HISTORY_SERVICE)["Resolve"]
 
 @dataclass(frozen=True, slots=True)
 class PeerChain:
-    """Another voter's chain hash beside this node's, at the last commit both have."""
+    """A peer's chain hash and this node's, at the last commit that both have."""
 
     name: str
     address: str
@@ -53,17 +53,17 @@ class Verdict(Enum):
     """The result of one round."""
 
     SOUND = "sound"
-    """No peer that answered differs."""
+    """Every peer that responded agrees."""
     CONFIRMED = "confirmed"
-    """A peer differs, but a majority has this node's history."""
+    """A peer differs, but a quorum has this node's history."""
     DOUBTFUL = "doubtful"
-    """A peer differs, and the silent ones could still confirm this node."""
+    """A peer differs, and the peers that did not respond could still confirm this node."""
     WRONG = "wrong"
-    """A peer differs, and no majority can have this node's history."""
+    """A peer differs, and no quorum can have this node's history."""
 
 
 def evaluate(voters: int, peers: Sequence[PeerChain]) -> Verdict:
-    """Judges the peers that answered; `voters` counts all voters, this node included.
+    """Evaluate the peers' responses. `voters` counts all voters, including this node.
 
     A peer counts as agreeing only if it has reached the last commit at which another one differs.
     """
@@ -73,10 +73,10 @@ def evaluate(voters: int, peers: Sequence[PeerChain]) -> Verdict:
     furthest = max(peer.commit_ts for peer in differing)
     agreeing = sum(peer.agrees and peer.commit_ts >= furthest for peer in peers)
     silent = voters - 1 - len(differing) - agreeing
-    majority = voters // 2 + 1
-    if 1 + agreeing >= majority:
+    quorum = voters // 2 + 1
+    if 1 + agreeing >= quorum:
         return Verdict.CONFIRMED
-    return Verdict.DOUBTFUL if 1 + agreeing + silent >= majority else Verdict.WRONG
+    return Verdict.DOUBTFUL if 1 + agreeing + silent >= quorum else Verdict.WRONG
 
 
 class HistoryDiffers(Exception):
@@ -91,9 +91,9 @@ def divergence_of(name: str, voters: int, peers: Sequence[PeerChain]) -> History
     verb = "differs" if len(differing) == 1 else "differ"
     return HistoryDiffers(
         f"at commit_ts {first.commit_ts} the history of {name} has the hash {first.own.hex()}, "
-        f"that of {first.name} has {first.theirs.hex()}; {others} {verb}, and no majority "
+        f"that of {first.name} has {first.theirs.hex()}; {others} {verb}, and no quorum "
         f"of the {voters} members confirms {name}. Run `statehousectl verify` against the other "
-        f"members; if they are sound, replace this one: remove {name} from the cluster and add a "
+        f"members; if they pass, replace this one: remove {name} from the cluster and add a "
         "node with a new name and an empty directory"
     )
 
@@ -115,9 +115,9 @@ class DivergenceCheck:
             await asyncio.sleep(self._interval_s if conclusive else min(self._interval_s, _RETRY_S))
 
     async def round(self) -> bool:
-        """Asks all other voters once; stops the node if its history is wrong.
+        """Compare with all other voters once, and stop the node if it has diverged.
 
-        Returns whether a majority answered and left no doubt.
+        Returns whether a quorum responded and the result was conclusive.
         """
         status = self._backend.status()
         voters = [member for member in status.members if member.voter]
@@ -149,13 +149,13 @@ class DivergenceCheck:
     async def _ask(
         self, member: MemberStatus, cluster_id: str, view: StateView
     ) -> PeerChain | None:
-        """One member's chain; None if it is silent or another node answers at its address."""
+        """Fetch a member's chain hash. None if it is down, or another node has its address."""
         address = member.client_address
         if not address:
             return None
         try:
             status: cluster_pb2.StatusResponse = await self._channels.unary(
-                address, _STATUS, cluster_pb2.StatusRequest(), timeout_s=_ANSWER_S
+                address, _STATUS, cluster_pb2.StatusRequest(), timeout_s=_TIMEOUT_S
             )
             if (status.name, status.cluster_id) != (member.name, cluster_id):
                 return None
@@ -177,7 +177,7 @@ class DivergenceCheck:
             at=common_pb2.Point(commit_ts=commit_ts), consistency=common_pb2.CONSISTENCY_STALE
         )
         response: history_pb2.ResolveResponse = await self._channels.unary(
-            address, _RESOLVE, request, timeout_s=_ANSWER_S
+            address, _RESOLVE, request, timeout_s=_TIMEOUT_S
         )
         return response
 
@@ -187,7 +187,7 @@ class DivergenceCheck:
         for peer in differing:
             if peer.name not in self._differing:
                 _log.warning(
-                    "A member has another history",
+                    "A member's history has diverged",
                     member=peer.name,
                     address=peer.address,
                     commit_ts=peer.commit_ts,

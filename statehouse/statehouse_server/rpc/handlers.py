@@ -1,7 +1,7 @@
 """Wraps service methods as gRPC handlers: parsing, deadlines, errors, encoding.
 
 A service method returns a response or raises `RequestError`. Invalid bytes become
-INVALID_ARGUMENT; a bug becomes INTERNAL with an id that the log explains.
+INVALID_ARGUMENT. A bug becomes INTERNAL, with an ID that identifies it in the log.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ Streaming = Callable[..., "AsyncGenerator[Message | bytes, None]"]
 
 _DELAY_S_MAX = 1.0
 _DELAYED_MAX = 1024
-"""Refusals that are held back at once."""
+"""The maximum number of quota errors that are delayed concurrently."""
 _PAUSE_S_MAX = 4.0
-"""How long a stream rests whose user has used up a quota; longer ones would look dead."""
+"""The longest pause of a throttled stream. After a longer one, it would look dead."""
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 _EXPANDING_BYTES_MIN = 64 * 1024
 
 
 class Handlers:
-    """Makes the handlers of one node, whose requests and responses share its memory."""
+    """Creates a node's gRPC handlers, which share its request and response memory budgets."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Handlers:
         counts: Counts,
         controller: AccessController | None = None,
     ) -> None:
-        """guard: judges all calls; None: everybody may do everything."""
+        """`controller` authorizes all calls. None disables access control."""
         self._inbox = inbox
         self._outbox = outbox
         self._counts = counts
@@ -72,7 +72,7 @@ class Handlers:
     def unary(
         self,
         method: Method,
-        answer: Unary,
+        respond: Unary,
         *,
         late: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
@@ -81,14 +81,15 @@ class Handlers:
         is_large: bool = False,
         expands: bool = False,
     ) -> grpc.RpcMethodHandler[Any, Any]:
-        """A handler for one request and one small response.
+        """Create a handler for one request and one small response.
 
-        late: the reason reported when time runs out.
-        prefix: starts the text of every refusal.
-        names_connection: `answer` takes the client's connection as a second argument.
-        names_caller: it takes the caller instead.
-        is_large: requests may take megabytes, so few of them are read at a time.
-        expands: decoded they may take ten times as much, so one of them is answered at a time.
+        Args:
+            late: The error reason for a timeout.
+            prefix: Prepended to every error message.
+            names_connection: Pass the client's connection to `respond` as a second argument.
+            names_caller: Pass the caller instead.
+            is_large: Requests may be megabytes, so read only a few at a time.
+            expands: Decoding may take ten times their size, so process one at a time.
         """
 
         async def handle(payload: bytes, context: Context, caller: Caller) -> bytes:
@@ -96,29 +97,31 @@ class Handlers:
             self._inbox.took(client, payload)
             try:
                 request, payload = decoded(method.request, payload), b""
-                self._judge(caller, method, request)
+                self._authorize(caller, method, request)
                 async with asyncio.timeout(_time_left_s(context)):
-                    more = (caller,) if names_caller else (client,) if names_connection else ()
-                    answering = answer(request, *more)
-                    # It may take megabytes: what answers it keeps it as long as it must.
+                    extra_args = (
+                        (caller,) if names_caller else (client,) if names_connection else ()
+                    )
+                    pending = respond(request, *extra_args)
+                    # Drop this reference early, because the request may be megabytes.
                     request = b""
-                    response = await answering
+                    response = await pending
                 encoded = _encoded(method, response)
                 if caller.is_restricted:
                     caller.spend_sent(len(encoded))
                 return encoded
             except Exception as error:
                 failure = failure_of(method, error, late)
-            # gRPC keeps this frame until the garbage is collected: without the request.
+            # gRPC keeps this frame until garbage collection, so drop the request.
             request = payload = b""
             await self._delay(failure)
             return await refuse(context, failure, prefix)
 
         async def handle_alone(payload: bytes, context: Context, caller: Caller) -> bytes:
-            # Until its turn comes, the request counts as one that is still arriving.
+            # While it waits, the request still counts against the request budget.
             async with self._expanding if len(payload) >= _EXPANDING_BYTES_MIN else nullcontext():
-                answering, payload = handle(payload, context, caller), b""
-                return await answering
+                pending, payload = handle(payload, context, caller), b""
+                return await pending
 
         take = handle_alone if expands else handle
 
@@ -135,25 +138,25 @@ class Handlers:
         return grpc.stream_unary_rpc_method_handler(counted(counts, serve))
 
     def read(
-        self, method: Method, answer: Unary, *, prefix: str = "", names_caller: bool = False
+        self, method: Method, respond: Unary, *, prefix: str = "", names_caller: bool = False
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """A handler for one request and one response that may take megabytes."""
 
-        async def answer_once(
+        async def respond_once(
             request: Any, *caller: Caller
         ) -> AsyncGenerator[Message | bytes, None]:
             await self._outbox.room()
             async with asyncio.timeout(_CALL_TIME_S_MAX):
-                response = await answer(request, *caller)
+                response = await respond(request, *caller)
             yield response
 
         # To the client a stream of one message is the same as a single response.
-        return self.stream(method, answer_once, prefix=prefix, names_caller=names_caller)
+        return self.stream(method, respond_once, prefix=prefix, names_caller=names_caller)
 
     def stream(
         self,
         method: Method,
-        answer: Streaming,
+        respond: Streaming,
         *,
         late: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
@@ -168,10 +171,10 @@ class Handlers:
             deadline = asyncio.timeout(context.time_remaining())
             try:
                 request, payload = decoded(method.request, payload), b""
-                self._judge(caller, method, request)
-                more = (caller,) if names_caller else ()
+                self._authorize(caller, method, request)
+                extra_args = (caller,) if names_caller else ()
                 count = caller.following() if _is_endless(request) else nullcontext()
-                async with deadline, aclosing(answer(request, *more)) as messages:
+                async with deadline, aclosing(respond(request, *extra_args)) as messages:
                     with count:
                         async for message in messages:
                             caller.recheck()
@@ -191,9 +194,9 @@ class Handlers:
         return grpc.stream_stream_rpc_method_handler(counted(counts, handle))
 
     async def _delay(self, failure: RequestError) -> None:
-        """Holds back a refusal by a quota until something is left.
+        """Delay a quota error until the quota has refilled.
 
-        A refusal costs nearly as much as an answer, so a client that does not wait harms others.
+        An error costs nearly as much as a response, so a client that retries at once harms others.
         """
         if failure.retry_after_ms and self._delayed < _DELAYED_MAX:
             self._delayed += 1
@@ -206,7 +209,7 @@ class Handlers:
             failure.retry_after_ms = 1
 
     async def _caller(self, context: Context, method: Method, prefix: str) -> Caller:
-        """Who makes a call, asked before it is read: requests of strangers take no memory."""
+        """Authenticate before reading the request, so that rejected clients use no memory."""
         if self._controller is None:
             return UNRESTRICTED
         try:
@@ -215,7 +218,7 @@ class Handlers:
             failure = failure_of(method, error)
         return await refuse(context, failure, prefix)
 
-    def _judge(self, caller: Caller, method: Method, request: Any) -> None:
+    def _authorize(self, caller: Caller, method: Method, request: Any) -> None:
         if self._controller is not None:
             self._controller.authorize(caller, method.path, request)
 
@@ -227,17 +230,17 @@ def _is_endless(request: Any) -> bool:
 def counted(
     counts: MethodCounts, handle: Callable[[Any, Context], Awaitable[Any]]
 ) -> Callable[[Any, Context], Awaitable[Any]]:
-    """`handle`, with its calls counted as they end."""
+    """Wrap `handle` to record the status code and latency of its calls."""
 
     async def handle_counted(request: Any, context: Context) -> Any:
         started_s = time.monotonic()
-        answer = handle(request, context)
-        # gRPC keeps the frame of a refused call until the garbage is collected: see `unary`.
+        respond = handle(request, context)
+        # gRPC keeps the frame of a failed call until garbage collection: see `unary`.
         request = None
         try:
-            response = await answer
+            response = await respond
         except BaseException:
-            # It is 0, without a name, until somebody refuses the call: then its client has gone.
+            # The code is a plain 0 unless the call was aborted, so the client has cancelled.
             counts.end(getattr(context.code(), "name", "CANCELLED"), started_s)
             raise
         counts.end("OK", started_s)
@@ -254,12 +257,12 @@ def failure_of(
         # Its traceback holds the caller's frame, which holds it: a cycle that keeps the request.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
-        return _too_late(method, late)
-    return _bug(method, error)
+        return _timeout_error(method, late)
+    return _internal_error(method, error)
 
 
 def _encoded(method: Method, message: Message | bytes) -> bytes:
-    """Encodes a message; refuses one that gRPC would not send."""
+    """Encode a message, or raise RequestError if it exceeds gRPC's size limit."""
     encoded = message if isinstance(message, bytes) else message.SerializeToString()
     if len(encoded) > limits.MESSAGE_BYTES_MAX:
         raise RequestError(
@@ -286,18 +289,20 @@ async def refuse(context: Context, failure: RequestError, prefix: str = "") -> N
     raise RuntimeError("grpc's abort returned")
 
 
-def _too_late(method: Method, reason: Reason) -> RequestError:
+def _timeout_error(method: Method, reason: Reason) -> RequestError:
     if reason is Reason.OUTCOME_UNKNOWN:
-        text = "no outcome in time; it may or may not be committed: repeat it with the same op id"
+        text = "timed out; it may or may not be committed: repeat it with the same op id"
     else:
-        text = "not answered in time; nothing was changed: try again"
+        text = "timed out; nothing was changed: try again"
     return RequestError(reason, f"{method.name}: {text}")
 
 
-def _bug(method: Method, error: Exception) -> RequestError:
+def _internal_error(method: Method, error: Exception) -> RequestError:
     fault_id = secrets.token_hex(8)
-    _log.error("Call failed by a fault", cause=error, method=method.path, fault_id=fault_id)
+    _log.error(
+        "Call failed with an internal error", cause=error, method=method.path, fault_id=fault_id
+    )
     return RequestError(
         Reason.INTERNAL,
-        f"{method.name}: an internal error; the log of this node explains fault_id={fault_id}",
+        f"{method.name}: an internal error; see fault_id={fault_id} in this node's log",
     )

@@ -40,14 +40,14 @@ class Health:
 
     async def refresh(self) -> None:
         """Publishes changes since the last call."""
-        for service, answers in self._answers().items():
-            if self._published.get(service) is not answers:
-                self._published[service] = answers
-                await self.servicer.set(service, _SERVING if answers else _NOT_SERVING)
+        for service, is_serving in self._statuses().items():
+            if self._published.get(service) is not is_serving:
+                self._published[service] = is_serving
+                await self.servicer.set(service, _SERVING if is_serving else _NOT_SERVING)
 
-    def _answers(self) -> dict[str, bool]:
-        """Whether each service can answer; the name "" stands for the whole node."""
+    def _statuses(self) -> dict[str, bool]:
+        """Whether each service is serving. The name "" stands for the whole node."""
         phase, leader = self._backend.phase, self._backend.leader()
-        answers = status.can_answer(phase, leader_known=leader is not None)
+        is_serving = status.can_answer(phase, leader_known=leader is not None)
         services = ("", V1_SERVICE, STATE_SERVICE, HISTORY_SERVICE, ACCESS_SERVICE)
-        return {**dict.fromkeys(services, answers), CLUSTER_SERVICE: status.has_status(phase)}
+        return {**dict.fromkeys(services, is_serving), CLUSTER_SERVICE: status.has_status(phase)}

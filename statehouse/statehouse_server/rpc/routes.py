@@ -1,7 +1,4 @@
-"""Says which function answers which method, and how.
-
-Every method of every service has a handler here.
-"""
+"""Maps every method of every gRPC service to its handler."""
 
 from __future__ import annotations
 
@@ -112,7 +109,7 @@ def cluster_handlers(make: Handlers, cluster: ClusterService) -> MethodHandlers:
 
 
 def v1_handlers(make: Handlers, gateway: V1Gateway) -> MethodHandlers:
-    """Handlers of statehouse.v1.StatehouseService; its refusals start "<Method> failed: "."""
+    """Handlers of statehouse.v1.StatehouseService. Its errors start with "<Method> failed: "."""
     method = methods(V1_SERVICE)
     calls: dict[str, Unary] = {
         "Health": gateway.health,

@@ -72,18 +72,17 @@ _log = Log("rpc")
 SERVICES = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE, V1_SERVICE)
 
 _PENDING_CALLS_MAX = 4096
-"""Calls that arrived and that nobody has taken yet; each may hold a window of its stream."""
+"""Calls that have arrived but are not being handled yet. Each may buffer a stream window."""
 
 _OPTIONS = (
     ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
     ("grpc.max_concurrent_streams", limits.CONNECTION_STREAMS_MAX),
     ("grpc.max_metadata_size", limits.CALL_METADATA_BYTES_MAX),
-    # Above 1,000 calls that nobody has taken yet gRPC cancels some: too few after an election, when
-    # all clients come at once.
+    # gRPC's default of 1,000 is too low after an election, when all clients arrive at once.
     ("grpc.server.max_pending_requests", _PENDING_CALLS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", _PENDING_CALLS_MAX),
-    # Else windows grow to megabytes, and so does what arrives before anybody reads it.
+    # Otherwise flow control windows grow to megabytes, and so does unread buffered data.
     ("grpc.http2.bdp_probe", 0),
     # A second daemon on the same port must fail to start.
     ("grpc.so_reuseport", 0),
@@ -98,18 +97,18 @@ _OPTIONS = (
 )
 
 
-_BANS_INTERVAL_S = 0.25
+_REVOCATIONS_INTERVAL_S = 0.25
 _FILES_INTERVAL_S = 0.05
 _FILES_SHORT_INTERVAL_S = 0.005
 _FILES_LOG_INTERVAL_S = 10.0
 _MEMORY_INTERVAL_S = 0.1
 _MEMORY_STEP_BYTES = 16 * 1024 * 1024
 _MEMORY_CALM_S = 3.0
-"""After a growth, what was in use is mostly free again."""
+"""By this time after a growth, most of the memory has been freed again."""
 
 
 class BindError(Exception):
-    """The server cannot listen on its address; the text says why. `errno` may be None."""
+    """The server cannot listen on its address. `errno` may be None."""
 
     def __init__(self, message: str, cause: OSError | None = None) -> None:
         super().__init__(message)
@@ -127,11 +126,13 @@ class RpcServer:
         clients: str = CERTIFICATES,
         owner_of: OwnerOf | None = None,
     ) -> None:
-        """certificates: with them clients must prove who they are.
+        """Create the server.
 
-        connections_max: further clients are disconnected; None: as many as files allow.
-        clients: what they prove it with, CERTIFICATES or TOKENS.
-        owner_of: says whose a certificate is, if not by names of this product.
+        Args:
+            certificates: Enables TLS and requires clients to authenticate.
+            connections_max: The connection limit. None derives it from the file descriptor limit.
+            clients: How clients authenticate: CERTIFICATES or TOKENS.
+            owner_of: Maps certificate names to an owner, if they are not the default names.
         """
         self._owner_of = owner_of
         self._clients = clients
@@ -156,21 +157,18 @@ class RpcServer:
     def bind(self, host: str, port: int) -> int:
         """Binds the port, a free one for 0, and returns it; calls wait until `start`."""
         _check_free(host, port)
-        shown = f"[{host}]" if ":" in host else host
+        bracketed = f"[{host}]" if ":" in host else host
         try:
             if self._credentials is None:
-                self._port = self._server.add_insecure_port(f"{shown}:{port}")
+                self._port = self._server.add_insecure_port(f"{bracketed}:{port}")
             else:
-                self._port = self._server.add_secure_port(f"{shown}:{port}", self._credentials)
+                self._port = self._server.add_secure_port(f"{bracketed}:{port}", self._credentials)
             return self._port
         except RuntimeError as error:
-            raise BindError(f"cannot listen on {shown}:{port}: {error}") from None
+            raise BindError(f"cannot listen on {bracketed}:{port}: {error}") from None
 
     def knows(self, header: str, certificate: bytes) -> bool:
-        """Whether somebody is a user or a node, by a header with a token or a certificate in PEM.
-
-        The certificate must be verified.
-        """
+        """Whether an authorization header, or a verified PEM certificate, is a user's or node's."""
         return self._controller is not None and self._controller.knows(header, certificate)
 
     def _disconnect(self, client: str) -> None:
@@ -184,29 +182,34 @@ class RpcServer:
         *,
         now_us: NowUs,
         consistency_check_interval_s: float = 0,
-        secure: Path | None = None,
+        certs_dir: Path | None = None,
         max_stale_read_time_s: float = 0,
-        ban: Callable[[Collection[str], Mapping[str, int]], None] = lambda *banned: None,
+        set_revocations: Callable[[Collection[str], Mapping[str, int]], None] = lambda *revoked: (
+            None
+        ),
     ) -> None:
         """Starts all services on top of `backend`.
 
-        now_us: the clock that stamps commits.
-        consistency_check_interval_s: seconds between history comparisons; 0 disables them.
-        secure: the folder of this node's certificates, where the first admin's digest may be.
-        max_stale_read_time_s: how long stale reads go on without a leader; 0: for ever.
-        ban: is told which certificates are revoked, as `AccessRules.revoked` has them.
+        Args:
+            now_us: The clock for commit timestamps.
+            consistency_check_interval_s: Seconds between history comparisons. 0 disables them.
+            certs_dir: The certificate directory, which may hold the bootstrap admin's token hash.
+            max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
+            set_revocations: Called periodically with `AccessRules.revoked`.
         """
         pacer = Pacer(backend.is_committing, self._outbox)
         reads = Reads(backend, pacer, now_us)
-        followers = WatchHub(backend, pacer)
-        replays, controller = Replays(reads, followers), None
+        watchers = WatchHub(backend, pacer)
+        replays, controller = Replays(reads, watchers), None
         state = StateService(reads, replays)
         route = LeaderRoute(backend, state, self._channels)
         if self._credentials is not None:
-            about = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
-            controller = self._controller = AccessController(backend, self._clients, *about)
+            options = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
+            controller = self._controller = AccessController(backend, self._clients, *options)
             self._channels.token = controller.node_token
-            self._start_job("bans", partial(_enforce_bans, controller, ban))
+            self._start_job(
+                "revocations", partial(_enforce_revocations, controller, set_revocations)
+            )
         self._exchange = Exchange(reads, self._inbox, self._outbox, controller)
         gateway = V1Gateway(
             backend,
@@ -237,9 +240,9 @@ class RpcServer:
             )
         await self._server.start()
         self._start_job("health", self._health.run)
-        self._start_job("followers", followers.run)
-        self._start_job("open files", partial(_keep_files, self._port))
-        self._start_job("memory", _keep_memory)
+        self._start_job("watchers", watchers.run)
+        self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
+        self._start_job("memory", _trim_memory)
         self._start_job("sweep", partial(_every, SWEEP_INTERVAL_S, gateway.sweep))
         self._start_job(
             "inbox", partial(_every, request_budget.SWEEP_INTERVAL_S, self._inbox.sweep)
@@ -247,9 +250,9 @@ class RpcServer:
         self._start_job(
             "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._outbox.sweep)
         )
-        if secure is not None and self._clients == TOKENS:
-            first = BootstrapAdmin(backend, secure / FILE, lambda: os.urandom(16))
-            self._start_job("first admin", first.run)
+        if certs_dir is not None and self._clients == TOKENS:
+            bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
+            self._start_job("bootstrap admin", bootstrap.run)
         if consistency_check_interval_s:
             divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
             self._start_job("divergence", divergence.run)
@@ -262,7 +265,7 @@ class RpcServer:
         await self._health.refresh()
 
     async def stop(self, grace_s: float) -> None:
-        """Refuses new calls, waits `grace_s` for those under way, then cancels them."""
+        """Reject new calls, wait `grace_s` for those in flight, then cancel them."""
         for task in self._tasks:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -295,33 +298,34 @@ def _check_free(host: str, port: int) -> None:
 async def _every(interval_s: float, sweep: Callable[[], None]) -> None:
     while True:
         await asyncio.sleep(interval_s)
-        # Without a free file, a process cannot look at itself; the next time it may.
+        # Reading /proc needs a free file descriptor. Try again next time.
         with contextlib.suppress(OSError):
             sweep()
 
 
-async def _enforce_bans(
-    controller: AccessController, ban: Callable[[Collection[str], Mapping[str, int]], None]
+async def _enforce_revocations(
+    controller: AccessController,
+    set_revocations: Callable[[Collection[str], Mapping[str, int]], None],
 ) -> None:
     while True:
-        await asyncio.sleep(_BANS_INTERVAL_S)
-        ban(*controller.rules().revoked)
+        await asyncio.sleep(_REVOCATIONS_INTERVAL_S)
+        set_revocations(*controller.rules().revoked)
 
 
-async def _keep_files(port: int) -> None:
-    """Keeps open files free for the database."""
+async def _guard_file_descriptors(port: int) -> None:
+    """Keep file descriptors available for the database."""
     loop = asyncio.get_running_loop()
     log_at_s = 0.0
     while True:
         count = sockets.disconnect_surplus(port)
         if count and loop.time() >= log_at_s:
-            _log.warning("Open files ran short: clients were disconnected", count=count)
+            _log.warning("Low on file descriptors; disconnected clients", count=count)
             log_at_s = loop.time() + _FILES_LOG_INTERVAL_S
         await asyncio.sleep(_FILES_SHORT_INTERVAL_S if count else _FILES_INTERVAL_S)
 
 
-async def _keep_memory() -> None:
-    """Returns free memory to the system whenever this process has grown, and once more after it."""
+async def _trim_memory() -> None:
+    """Return free memory to the OS whenever the process has grown, and again shortly after."""
     now_s = asyncio.get_running_loop().time
     kept_bytes, again_at_s = process.memory_bytes(), math.inf
     while True:

@@ -14,8 +14,8 @@ from statehouse_server.rpc.divergence import (
     DivergenceCheck,
     PeerChain,
     Verdict,
-    evaluate,
     divergence_of,
+    evaluate,
 )
 from statehouse_server.status import Phase
 
@@ -134,7 +134,7 @@ def test_a_node_that_a_majority_confirms_goes_on_and_says_who_differs_once(caplo
     node = SomeNode(member(2), member(3))
     assert after(node, SomeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
     assert not node.faults
-    assert [record.getMessage() for record in caplog.records] == ["A member has another history"]
+    assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
 
 def test_a_doubt_that_stays_counts_as_a_no():
@@ -205,7 +205,7 @@ def differs(name="n3", commit_ts=10):
         (3, [], Verdict.SOUND),
         (3, [agrees()], Verdict.SOUND),
         (3, [agrees(), agrees("n3")], Verdict.SOUND),
-        # One of the three is wrong: it alone has no majority.
+        # One of the three is wrong: it alone has no quorum.
         (3, [agrees(), differs()], Verdict.CONFIRMED),
         (3, [differs("n2"), differs()], Verdict.WRONG),
         # The third is silent and could confirm either.
@@ -252,5 +252,5 @@ def test_the_fault_names_the_place_both_hashes_who_differs_and_what_to_do():
     assert OWN.hex() in text
     assert OTHER.hex() in text
     assert "n2 at n2:1, n3 at n3:1 differ," in text
-    assert "no majority of the 3 members confirms n1" in text
+    assert "no quorum of the 3 members confirms n1" in text
     assert "remove n1 from the cluster and add a node with a new name" in text

@@ -1,1 +1,1 @@
-"""What keeps a server within its memory and its time, however many ask."""
+"""Backpressure: bounds a server's memory and shares its CPU time, regardless of load."""

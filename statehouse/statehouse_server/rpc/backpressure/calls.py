@@ -1,8 +1,8 @@
-"""Keeps room for everybody's calls, however many one client leaves open.
+"""Prevents one client from using up the node's limit on concurrent calls.
 
-gRPC bounds the calls of a node only all together, and before anybody knows who makes them: a few
-connections with idle calls could take all places. So calls count for their connection as soon as
-they begin, and when there are too many, the connection with the most of them is ended.
+gRPC limits only the total, and does so before authentication, so a few connections with idle calls
+could take every slot. Calls are therefore counted per connection from the start, and at the limit
+the connection with the most calls is closed.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ _log = Log("rpc")
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
 
-class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not when it runs
-    """The open calls of one node, of all its services.
+class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic only in the stubs
+    """Counts the open calls of all services.
 
-    disconnect: ends the connection of a client, given as gRPC names it.
+    `disconnect` closes a client's connection, given its gRPC peer name.
     """
 
     def __init__(self, disconnect: Callable[[str], None]) -> None:
         self._disconnect = disconnect
         self._handlers: dict[str, Handler] = {}
-        self._of_clients: Counter[str] = Counter()
+        self._per_client: Counter[str] = Counter()
         self._count = 0
 
     async def intercept_service(
@@ -52,11 +52,11 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not when i
         return handler
 
     def _counting(self, handler: Handler) -> Handler:
-        """To the client a stream of one request is the same as a single one.
+        """Wrap a handler as one that streams requests, which clients cannot distinguish.
 
-        But gRPC would wait for a single one before it calls the handler.
+        For a unary request, gRPC would not call the handler until the request had arrived.
         """
-        answer: Any = (
+        behavior: Any = (
             handler.unary_unary
             or handler.unary_stream
             or handler.stream_unary
@@ -67,13 +67,13 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not when i
             client = context.peer()
             self._begin(client)
             try:
-                # No variable here may hold the request: gRPC keeps the frame of a refused call.
-                answering = answer(
+                # No variable here may hold the request: gRPC keeps the frame of a failed call.
+                result = behavior(
                     requests if handler.request_streaming else await only_request(context), context
                 )
-                if not hasattr(answering, "__anext__"):
-                    return await answering
-                async for message in answering:
+                if not hasattr(result, "__anext__"):
+                    return await result
+                async for message in result:
                     await context.write(message)
             finally:
                 self._end(client)
@@ -86,21 +86,21 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not when i
         return make(serve, handler.request_deserializer, handler.response_serializer)
 
     def _begin(self, client: str) -> None:
-        self._of_clients[client] += 1
+        self._per_client[client] += 1
         self._count += 1
         if self._count > limits.CALLS_MAX:
-            ((largest, count),) = self._of_clients.most_common(1)
+            ((largest, count),) = self._per_client.most_common(1)
             _log.warning("Disconnected a client with too many calls", client=largest, calls=count)
-            # They end soon: until then they must not cost another client its connection.
-            self._count -= self._of_clients.pop(largest)
+            # Uncount them now, so that no other client is disconnected before they end.
+            self._count -= self._per_client.pop(largest)
             self._disconnect(largest)
 
     def _end(self, client: str) -> None:
-        if self._of_clients[client]:
-            self._of_clients[client] -= 1
+        if self._per_client[client]:
+            self._per_client[client] -= 1
             self._count -= 1
-        if not self._of_clients[client]:
-            del self._of_clients[client]
+        if not self._per_client[client]:
+            del self._per_client[client]
 
 
 async def only_request(context: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Keeps what an exchange has yet to tell its client, and counts the memory that this takes."""
+"""Buffers the unsent replies of an Exchange stream, and accounts for their memory."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from statehouse_server.rpc.backpressure.response_budget import Outbox
 
 _COMMITTED_BYTES_MAX = 1024 * 1024
-"""Bytes after which a message takes no more answers to commits; one may take as many."""
+"""The size after which no more commit replies are added to a message."""
 _VERSION_BYTES, _RESULT_BYTES = 40, 160
-"""What a version takes in memory, and a result beside its key; encoded they are smaller."""
+"""The in-memory size of a version, and of a result without its key. Encoded, they are smaller."""
 
 
 class Replies:
     """The replies of one stream that wait to be sent.
 
-    count_commits: counts commits that succeeded, by when they arrived.
+    `count_commits` records successful commits, given their start times.
     """
 
     def __init__(self, outbox: Outbox, count_commits: Callable[[list[float]], None]) -> None:
@@ -46,9 +46,9 @@ class Replies:
             self._hold(len(response))
 
     def add_committed(self, call_id: int, started_s: float, committed: Committed) -> None:
-        """Adds the answer to a commit.
+        """Add the reply to a commit.
 
-        They are encoded and counted together later, at a third of the cost of a message for each.
+        These are encoded and counted in batches, at a third of the cost of one message each.
         """
         if self._is_closed:
             return
@@ -59,7 +59,7 @@ class Replies:
         self._hold(size_bytes)
 
     def close(self) -> None:
-        """Drops all replies, and what still comes: of calls whose client did not wait."""
+        """Drop all buffered and future replies, because the client is gone."""
         self._is_closed = True
         self._committed.clear()
         self._encoded.clear()

@@ -1,9 +1,9 @@
 """Bounds the memory taken by requests that are still arriving.
 
-gRPC reads a message whole before anybody else sees any of it, and does not bound all messages
-together. So large requests are read a few at a time, and HTTP/2's windows hold the others back at
-their clients. A client that goes round that is disconnected: the system counts what its connection
-has received, `took` what came out of gRPC.
+gRPC buffers each message in full before delivering it, and has no limit on the total. Large
+requests are therefore read a few at a time, and HTTP/2 flow control holds the others back at their
+clients. A client that circumvents this is disconnected. It is detected by comparing the bytes its
+socket has received with the bytes gRPC has delivered.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _log = Log("rpc")
 
 _LARGE_AT_ONCE: Final = 4
 _OF_CLIENT_AT_ONCE: Final = 3
-"""A client that opens thousands of calls and sends nothing leaves the last place to others."""
+"""Leaves one slot for others, even if a client opens thousands of calls and sends nothing."""
 _SLOW_S: Final = 1.0
 """A request that takes longer to arrive no longer keeps the next one waiting."""
 _CALL_BYTES: Final = 512
@@ -36,20 +36,21 @@ _CALL_BYTES: Final = 512
 _MESSAGE_BYTES: Final = 64
 """What the frames around a small message may take."""
 _STEP_BYTES: Final = 16 * 1024 * 1024
-"""The connections are looked at whenever the process has grown by this much."""
-_PINGS_BYTES_A_SECOND: Final = 10
-"""What a connection may receive besides its calls: a ping takes 39 bytes with TLS."""
+"""Connections are checked whenever the process has grown by this much."""
+_PING_BYTES_PER_SECOND: Final = 10
+"""An allowance for traffic other than calls. A ping is 39 bytes with TLS."""
 _INTERVAL_S: Final = 5.0
-"""How often they are looked at anyway."""
+"""The longest interval between checks."""
 SWEEP_INTERVAL_S: Final = 0.05
 """How often to call `sweep`."""
 
 
 class Inbox:
-    """The requests of one node that gRPC has not handed over yet.
+    """The memory budget for requests that gRPC has not delivered yet.
 
-    received: for each client, named as gRPC names it, the bytes that its connection has received.
-    disconnect: ends the connection of a client.
+    Args:
+        received: Returns the bytes received on each connection, by gRPC peer name.
+        disconnect: Closes a client's connection.
     """
 
     def __init__(
@@ -57,49 +58,49 @@ class Inbox:
     ) -> None:
         self._received = received
         self._disconnect = disconnect
-        self._places = asyncio.Semaphore(_LARGE_AT_ONCE)
-        self._of_clients: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        """The places of each client with large requests."""
+        self._slots = asyncio.Semaphore(_LARGE_AT_ONCE)
+        self._client_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        """The slots of each client that is sending large requests."""
         self._taken: Counter[str] = Counter()
-        self._look_at_bytes = 0
-        self._look_at_s = 0.0
-        self._looked_at_s = time.monotonic()
+        self._check_at_bytes = 0
+        self._check_at_s = 0.0
+        self._checked_at_s = time.monotonic()
 
     async def large_request(self, client: str, requests: AsyncIterable[bytes]) -> bytes:
-        """The only message of a call, read when it is its turn; empty if there is none."""
-        own = self._of_clients.setdefault(client, asyncio.Semaphore(_OF_CLIENT_AT_ONCE))
+        """Wait for a slot, then read a call's only message. Empty if there is none."""
+        client_slots = self._client_slots.setdefault(client, asyncio.Semaphore(_OF_CLIENT_AT_ONCE))
         # Unless it is closed, gRPC's generator keeps the message it gave.
         messages: Any = aiter(requests)
         async with aclosing(messages):
-            async with own, self._places:
+            async with client_slots, self._slots:
                 reading = asyncio.ensure_future(anext(messages, b""))
                 try:
                     await asyncio.wait((reading,), timeout=_SLOW_S)
                 except asyncio.CancelledError:
                     reading.cancel()
-                    # Nobody can close the generator while it runs.
+                    # A generator cannot be closed while it is running.
                     await asyncio.wait((reading,))
                     raise
             return await reading
 
     def took(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
-        """Counts a message that has arrived; `is_call` False: a further one on the same stream."""
-        around_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
+        """Count a delivered message. `is_call` is false for later messages of a stream."""
+        overhead_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
         # TLS adds 22 bytes to 16 KiB, and HTTP/2 nine.
-        self._taken[client] += len(payload) + len(payload) // 400 + around_bytes
+        self._taken[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
     def sweep(self) -> None:
         """Disconnects the clients with the most unread bytes while all together have too many."""
         memory_bytes, now_s = process.memory_bytes(), time.monotonic()
-        if memory_bytes < self._look_at_bytes and now_s < self._look_at_s:
+        if memory_bytes < self._check_at_bytes and now_s < self._check_at_s:
             return
-        self._look_at_bytes, self._look_at_s = memory_bytes + _STEP_BYTES, now_s + _INTERVAL_S
+        self._check_at_bytes, self._check_at_s = memory_bytes + _STEP_BYTES, now_s + _INTERVAL_S
         received = self._received()
         self._taken = Counter({client: self._taken[client] for client in received})
-        pings_bytes = math.ceil((now_s - self._looked_at_s) * _PINGS_BYTES_A_SECOND)
-        self._looked_at_s = now_s
+        pings_bytes = math.ceil((now_s - self._checked_at_s) * _PING_BYTES_PER_SECOND)
+        self._checked_at_s = now_s
         for client, size_bytes in (Counter(received) - self._taken).items():
-            # What a connection does not need now, it cannot save up.
+            # An unused allowance does not accumulate.
             self._taken[client] += min(size_bytes, pings_bytes)
         arriving = Counter(received) - self._taken
         total_bytes = arriving.total()

@@ -19,8 +19,8 @@ _log = Log("rpc")
 
 _STALLED_S = 0.5
 """A client that accepts nothing for this long may be disconnected if others need the memory."""
-_LOOK_S = 0.05
-"""How long all who wait for memory wait before the next one is disconnected."""
+_POLL_S = 0.05
+"""The minimum interval between disconnections while responses are waiting for memory."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
 """A client that accepts nothing for this long loses its call in any case."""
 SWEEP_INTERVAL_S = 5.0
@@ -34,18 +34,18 @@ class _Write(NamedTuple):
 
 
 class Outbox:
-    """The writes of one node that are under way.
+    """The memory budget for responses that are being written.
 
-    disconnect: ends the connection of a client, given as gRPC names it. Only that frees what gRPC
-    has taken over: the end of a single call is sent after its unread messages.
+    `disconnect` closes a client's connection, given its gRPC peer name. Only that frees gRPC's
+    buffers: cancelling a single call queues the cancellation behind its unread messages.
     """
 
     def __init__(self, disconnect: Callable[[str], None]) -> None:
         self.unsent_bytes = 0
-        """Add encoded responses that wait for their write."""
+        """Callers add encoded responses that are waiting to be written."""
         self._disconnect = disconnect
         self._writes: dict[asyncio.Timeout, _Write] = {}
-        self._look_again_at_s = 0.0
+        self._check_again_at_s = 0.0
 
     async def write(
         self,
@@ -66,7 +66,7 @@ class Outbox:
         """Returns when there is memory for one more response, up to 4 MiB."""
         while self.unsent_bytes > limits.UNSENT_BYTES_MAX:
             self._disconnect_largest()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     def sweep(self) -> None:
         """Ends the calls of clients that accept nothing any more."""
@@ -78,9 +78,9 @@ class Outbox:
     def _disconnect_largest(self) -> None:
         """Disconnects the client that leaves the most unread."""
         now_s = time.monotonic()
-        if now_s < self._look_again_at_s:
+        if now_s < self._check_again_at_s:
             return
-        self._look_again_at_s, stalled_s = now_s + _LOOK_S, now_s - _STALLED_S
+        self._check_again_at_s, stalled_s = now_s + _POLL_S, now_s - _STALLED_S
         unread: Counter[str] = Counter()
         for write in self._writes.values():
             if write.began_s <= stalled_s:

@@ -1,8 +1,8 @@
 """Shares the event loop fairly between long reads and all other calls.
 
-Long reads take turns: one works for about a millisecond, then every other call gets the loop. While
-commits are under way, a read that has already worked for 0.2 s rests nine times as long as it
-works, so that reading all of history costs writers little.
+Long reads take turns: one runs for about a millisecond, then yields to every other call. While
+commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the time,
+so that reading the whole history has little effect on writers.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 TURN_S: Final = 0.002
 """How long a read works before others get the loop."""
 _SHARE_S: Final = 0.05
-"""How long a read works, in several turns, before other reads come first. Reads that are shorter
-end one after another: if all took turns, all would end last."""
+"""How long a read runs, over several turns, before it goes to the back of the queue. Shorter
+reads thus finish one after another, rather than all finishing late."""
 EQUAL_S: Final = 0.2
-"""Processor time after which a read must rest."""
+"""CPU time after which a read is throttled."""
 REST_FACTOR: Final = 9.0
 REST_S_MAX: Final = 1.0
 QUIET_S: Final = 0.5
@@ -37,7 +37,7 @@ _OWED_S_MAX: Final = 0.01
 
 
 class Pacer:
-    """All long reads of one node; `is_busy` tells whether commits are under way."""
+    """Schedules all long reads of a node. `is_busy` returns whether commits are in flight."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Pacer:
         self._owed_s = 0.0
 
     def start(self, *, rests: bool = False) -> LongRead:
-        """A new read; `rests`: from its first turn on. Call its `resume` before the first row."""
+        """Start a read, throttled from the outset if `rests`. Call `resume` before using it."""
         return LongRead(self, EQUAL_S if rests else 0.0)
 
     @contextmanager
@@ -72,14 +72,14 @@ class Pacer:
             self._outbox.unsent_bytes -= size_bytes
 
     def number(self) -> int:
-        """A place in the order of turns."""
+        """The next position in the queue."""
         return next(self._numbers)
 
     async def take(self, number: int) -> bool:
         """Waits for a turn up to QUIET_S; returns whether it came. `give` ends it."""
         if self._is_working:
             future = asyncio.get_running_loop().create_future()
-            # A read that was told to wait on keeps its number: the second one orders its futures.
+            # A read that waits again keeps its position, so the second number breaks ties.
             heapq.heappush(self._waiting, (number, self.number(), future))
             try:
                 await asyncio.wait((future,), timeout=QUIET_S)
@@ -100,14 +100,14 @@ class Pacer:
         return True
 
     async def _let_commits_end(self) -> None:
-        """Waits while commits are under way, half as long as reads have worked before."""
+        """While commits are in flight, wait up to half as long as reads have just run."""
         while self.is_busy() and self._owed_s > 0:
             began_s = self.now_s()
             await asyncio.sleep(_COMMIT_WAIT_S)
             self._owed_s -= self.now_s() - began_s
 
     def worked(self, worked_s: float) -> None:
-        """Counts the processor time of a turn."""
+        """Count the CPU time of a turn."""
         self._owed_s = min(self._owed_s + worked_s * _COMMITS_SHARE, _OWED_S_MAX)
 
     def give(self) -> None:
@@ -120,7 +120,7 @@ class Pacer:
         self._is_working = False
 
     def rest_until_s(self, worked_s: float) -> float:
-        """When a read that has just worked for `worked_s` may go on; all of them rest in turn."""
+        """When a throttled read that just ran for `worked_s` may resume. Pauses add up."""
         now_s = self.now_s()
         if not self.is_busy():
             return now_s

@@ -1,6 +1,6 @@
-"""Finds the connections of clients among the open files of this process.
+"""Finds client connections among this process's file descriptors. Linux only.
 
-gRPC does not say how much a connection has received, and ends none.
+gRPC can neither report how much a connection has received, nor close one.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ if TYPE_CHECKING:
 _FILES_KEPT: Final = 64
 _INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
 _TCP_INFO: Final = struct.Struct("=120xQQ")
-"""Of Linux' tcp_info: tcpi_bytes_acked and tcpi_bytes_received."""
+"""The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's tcp_info."""
 
 
 def received_bytes(port: int) -> dict[str, int]:
-    """What the connection of each client of `port` has received, beyond a thousandth of what it has
-    sent.
+    """The bytes received from each client of `port`.
 
-    Reading costs a client some bytes, too: those of its acknowledgements.
+    A thousandth of the bytes sent is deducted, to allow for the client's acknowledgements.
     """
     received = {}
     for client, connection in _connections(port, _open_files()):
@@ -47,11 +46,10 @@ def disconnect(port: int, client: str) -> None:
 
 
 def disconnect_surplus(port: int) -> int:
-    """Disconnects clients of `port` that hold one of the last open files; returns how many.
+    """Disconnect the clients of `port` that hold the highest descriptors. Returns how many.
 
-    The last files are for the database, which cannot go on without them. The limit of connections
-    normally keeps them free, but it does not know what else is open, nor that the limit of files
-    was lowered since the start.
+    Those are reserved for the database, which cannot run without them. The connection limit usually
+    keeps them free, but it accounts neither for other open files nor for a lowered limit.
     """
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     first = files_max - max(_FILES_KEPT, files_max // 8)
@@ -65,7 +63,7 @@ def disconnect_surplus(port: int) -> int:
 
 
 def name_of(host: str, port: int, _flow: int = 0, scope: int = 0) -> str:
-    """A client as gRPC names it, from what `getpeername` returns."""
+    """Convert the result of `getpeername` to a gRPC peer name."""
     if "." in host:
         # An IPv6 socket shows an IPv4 address behind "::ffff:".
         return f"ipv4:{host.removeprefix('::ffff:')}:{port}"
@@ -78,7 +76,7 @@ def _open_files() -> Iterable[int]:
 
 
 def _connections(port: int, files: Iterable[int]) -> Iterator[tuple[str, socket.socket]]:
-    """Yields those of these files that are connections of clients of `port`, with their names."""
+    """Yield the peer name and socket of each descriptor that is a client of `port`."""
     for file in files:
         try:
             connection = socket.socket(fileno=file)
@@ -99,7 +97,7 @@ def _end(connection: socket.socket) -> None:
 
 
 def _next_file(files_max: int) -> int:
-    """The system always gives the lowest number that is free."""
+    """The lowest free file descriptor, which is the one that the OS allocates next."""
     try:
         file = os.dup(sys.stderr.fileno())
     except OSError:

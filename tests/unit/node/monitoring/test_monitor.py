@@ -14,7 +14,7 @@ from statehouse_server.status import Phase
 
 from tests.helpers.served_node import run, serving
 
-CALLS = re.compile(r'statehouse_requests_total\{method="(.+)",code="(.+)"\}')
+CALLS = re.compile(r'statehouse_requests_total\{code="(.+)",method="(.+)"\}')
 SAMPLE = re.compile(r'([a-z_]+)(\{(?:[a-z_]+="(?:[^"\\\n]|\\.)*",?)+\})? [-+.e0-9]+')
 
 
@@ -120,7 +120,7 @@ def test_calls_are_counted_by_method_and_code_however_they_come(tmp_path):
 def calls_of(counted):
     """How many calls ended, by method and code; without those that never did."""
     found = [(CALLS.fullmatch(name), number) for name, number in counted.items()]
-    return {f"{match[1]} {match[2]}": number for match, number in found if match and number}
+    return {f"{match[2]} {match[1]}": number for match, number in found if match and number}
 
 
 def test_a_member_shows_how_long_ago_its_history_was_confirmed(tmp_path):

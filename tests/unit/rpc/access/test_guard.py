@@ -264,7 +264,7 @@ def test_denials_do_not_fill_the_log(caplog, monkeypatch):
             denials.note(user="eve")
     assert [record.message for record in caplog.records].count("Denied a call") == 21
     (summary,) = [record for record in caplog.records if record.message == "Denied more calls"]
-    assert summary.facts == {"count": 80}
+    assert summary.fields == {"count": 80}
 
 
 def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_there_is_more(
