@@ -134,7 +134,7 @@ def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
         "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
         "STATEHOUSE_URL": cluster.endpoints,
     }
-    replacements = {"/opt/statehouse/bin/pip": "pip", "<checkout or wheel>": "wheel"}
+    replacements = {"/opt/statehouse/bin/pip": "pip"}
     markdown.run(
         section("Upgrades")[:2],
         directory=tmp_path,
