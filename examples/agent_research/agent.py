@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""A research agent that forgets nothing: asks a folder a question, step by step, all in Statehouse.
+"""A crash-safe research agent that answers questions about a directory, step by step.
 
-Each step is decided, done and remembered; kill the agent or a node at any moment, and `resume` goes
-on at the very step. Without a command it reads commands: ask, resume, replay, reset, quit.
+Every step is stored in Statehouse. Kill the agent or a node at any time, and `resume` continues at
+the same step. Without a command, it runs interactively: ask, resume, replay, reset, quit.
 Environment: AGENT_ID (default "researcher"), STATEHOUSE_URL, STATEHOUSE_NAMESPACE.
 """
 
@@ -26,15 +26,15 @@ QUESTION = "How many lines of Python are there, and which folder has the most?"
 
 
 class Console:
-    """Tells what happens: readable lines, or with `as_json` one JSON line a commit."""
+    """Prints progress as text or, with `as_json`, as one JSON line per commit."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
 
     def acknowledged(self, what: str, commit_ts: int, versions: dict[str, int]) -> None:
         if self._as_json:
-            told = {"what": what, "commit_ts": commit_ts, "versions": versions}
-            print(json.dumps(told), flush=True)
+            line = {"what": what, "commit_ts": commit_ts, "versions": versions}
+            print(json.dumps(line), flush=True)
 
     def say(self, text: str) -> None:
         if not self._as_json:
@@ -42,7 +42,7 @@ class Console:
 
 
 class Agent:
-    """Drives one question from state: everything it knows it reads from its memory."""
+    """Works on one question, using only the state in its memory."""
 
     def __init__(self, memory: Memory, options: argparse.Namespace, console: Console) -> None:
         self._memory = memory
@@ -72,7 +72,7 @@ class Agent:
             try:
                 session = self._step(session, planner, tools)
             except ConflictError:
-                # Another process did this step: what it remembered is where to go on.
+                # Another process recorded this step. Continue from its state.
                 session = self._memory.current() or session
         self._console.say(f"\n{session.answer}")
         return 0
@@ -96,12 +96,12 @@ class Agent:
             return {"text": str(action.arguments["text"])}
         arguments = dict(action.arguments)
         if action.tool == "write_report":
-            # Named after the session: repeating the step writes the same file again.
+            # Name the file after the session, so that repeating the step overwrites it.
             arguments["name"] = f"{session.id}-{arguments['name']}"
         return tools.run(action.tool, arguments)
 
     def _pause(self) -> None:
-        # Whoever drives the agent decides when it goes on: a person, or a test that breaks things.
+        # Lets a user or a test inject a failure between steps.
         if self._options.step_by_step and not sys.stdin.readline():
             raise KeyboardInterrupt
 
@@ -112,8 +112,10 @@ class Agent:
         return ModelPlanner(getattr(importlib.import_module(module), function), tools.names)
 
 
-def perform(client: Statehouse, options: argparse.Namespace, command: str, question: str) -> int:
-    """One command, from the command line or from the prompt."""
+def run_command(
+    client: Statehouse, options: argparse.Namespace, command: str, question: str
+) -> int:
+    """Run one command and return its exit code."""
     console = Console(as_json=options.json)
     memory = Memory(client, options.agent_id, console.acknowledged)
     agent = Agent(memory, options, console)
@@ -128,16 +130,19 @@ def perform(client: Statehouse, options: argparse.Namespace, command: str, quest
         case "reset":
             console.say(f"Deleted {memory.reset()} keys; the history stays.")
         case _:
-            print(f"{command!r} is no command: ask, resume, replay, reset, quit", file=sys.stderr)
+            print(
+                f"unknown command {command!r}: use ask, resume, replay, reset or quit",
+                file=sys.stderr,
+            )
             return 2
     return 0
 
 
-def converse(client: Statehouse, options: argparse.Namespace) -> int:
-    """Reads commands until quit or end of input."""
+def interact(client: Statehouse, options: argparse.Namespace) -> int:
+    """Read and run commands until quit or end of input."""
     current = Memory(client, options.agent_id, Console(as_json=False).acknowledged).current()
     if current is not None and current.answer is None:
-        print(f"There is an unanswered question: {current.question}\nresume goes on with it.")
+        print(f"There is an unanswered question: {current.question}\nType resume to continue.")
     while True:
         try:
             command, _, question = input("agent> ").strip().partition(" ")
@@ -147,7 +152,7 @@ def converse(client: Statehouse, options: argparse.Namespace) -> int:
             return 0
         if command:
             try:
-                perform(client, options, command, question)
+                run_command(client, options, command, question)
             except (StatehouseError, PlanError) as error:
                 print(f"agent: {error}", file=sys.stderr)
 
@@ -156,12 +161,12 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("command", nargs="?", choices=["ask", "resume", "replay", "reset"])
     parser.add_argument("question", nargs="?", default="", help=f"default: {QUESTION}")
-    parser.add_argument("--folder", default=".", help="the folder to look at")
-    parser.add_argument("--reports", type=Path, default=Path("reports"), help="where reports go")
+    parser.add_argument("--folder", default=".", help="directory to examine")
+    parser.add_argument("--reports", type=Path, default=Path("reports"), help="output directory")
     parser.add_argument("--model", help="module:function, prompt to text; default: built-in rules")
     parser.add_argument("--step-by-step", action="store_true", help="wait for Enter before a step")
-    parser.add_argument("--json", action="store_true", help="one JSON line for each commit")
-    parser.add_argument("--verbose", action="store_true", help="replay with whole values")
+    parser.add_argument("--json", action="store_true", help="print one JSON line per commit")
+    parser.add_argument("--verbose", action="store_true", help="show full values in replay")
     parser.add_argument("--agent-id", default=os.environ.get("AGENT_ID", "researcher"))
     return parser.parse_args(arguments)
 
@@ -171,15 +176,15 @@ def main() -> int:
     try:
         with Statehouse() as client:
             if options.command is None:
-                return converse(client, options)
-            return perform(client, options, options.command, options.question)
+                return interact(client, options)
+            return run_command(client, options, options.command, options.question)
     except (StatehouseError, PlanError) as error:
-        print(f"agent: {error}\n`resume` goes on from what is remembered.", file=sys.stderr)
+        print(f"agent: {error}\nRun `resume` to continue from the last step.", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        # Nobody reads any more (`| head`); what is still buffered has no reader either.
+        # The reader has exited (`| head`), so discard buffered output.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 141
 

@@ -1,9 +1,8 @@
-"""The decisions: given a question and what was done so far, what to do next.
+"""Planners, which choose the next action from the question and the steps so far.
 
-To plug in a real language model, write a function that takes the prompt and returns the model's
-text, and run `agent.py --model my_module:my_function`; `ModelPlanner` does the rest. The built-in
-`RulePlanner` needs no model: it counts things in a repository. A planner keeps nothing in memory
-between two calls: all it knows is in the steps, so it goes on after a crash as if nothing happened.
+To use a language model, write a function from prompt to text and run
+`agent.py --model my_module:my_function`. The built-in `RulePlanner` needs no model: it counts
+things in a repository. Planners are stateless, so they resume correctly after a crash.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from typing import Any, Protocol
 
 NOTE = "note"
 FINAL = "final"
-# So many folders get a step of their own; the rest share one.
-FOLDERS_APART_MAX = 20
+# This many directories are counted in separate steps; the rest share one step.
+SEPARATE_STEPS_MAX = 20
 SUFFIXES = {
     "python": ".py",
     "markdown": ".md",
@@ -31,7 +30,7 @@ SUFFIXES = {
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What to do next: a tool with its arguments; or `note` or `final`, each with a text."""
+    """A tool call with its arguments, or a `note` or `final` answer with its text."""
 
     tool: str
     arguments: dict[str, Any]
@@ -54,23 +53,23 @@ class PlanError(Exception):
 
 
 class Planner(Protocol):
-    """Decides; `steps` are all done."""
+    """Chooses the next action, given the completed steps."""
 
     def outline(self, question: str) -> list[str]:
-        """The plan in words, for people who read the history."""
+        """Return a readable outline of the plan, to be stored in the history."""
         ...
 
     def next_action(self, question: str, steps: Sequence[Step]) -> Action: ...
 
 
 class Model(Protocol):
-    """A language model: a prompt in, its text out."""
+    """A language model: a function from prompt to text."""
 
     def __call__(self, prompt: str) -> str: ...
 
 
 class ModelPlanner:
-    """Lets a language model decide; it must answer with one JSON object an action."""
+    """Asks a language model for each action, as one JSON object."""
 
     def __init__(self, model: Model, tools: Sequence[str]) -> None:
         self._model = model
@@ -86,7 +85,7 @@ class ModelPlanner:
             fields = json.loads(reply[reply.index("{") : reply.rindex("}") + 1])
             return Action(str(fields["tool"]), dict(fields["arguments"]), str(fields.get("why")))
         except (ValueError, KeyError, TypeError) as error:
-            raise PlanError(f"the model answered no action ({error}): {reply[:200]!r}") from None
+            raise PlanError(f"invalid action from the model ({error}): {reply[:200]!r}") from None
 
     def _prompt(self, question: str, steps: Sequence[Step]) -> str:
         done = "\n".join(
@@ -131,8 +130,8 @@ Script = Generator[Action, dict[str, Any], None]
 class RulePlanner:
     """Answers "how many lines, words or occurrences of 'text' are in the ... files" by counting.
 
-    The plan is a generator that asks for one action after the other. To know the next action it is
-    run again from its start over the recorded results, which leads to the same place every time.
+    The plan is a generator of actions. To find the next one, it is replayed from the start with the
+    recorded results, which is deterministic.
     """
 
     def outline(self, question: str) -> list[str]:
@@ -188,5 +187,5 @@ def _final(text: str) -> Action:
 
 
 def _groups(folders: list[str]) -> list[list[str]]:
-    apart, rest = folders[:FOLDERS_APART_MAX], folders[FOLDERS_APART_MAX:]
-    return [[folder] for folder in apart] + ([rest] if rest else [])
+    separate, rest = folders[:SEPARATE_STEPS_MAX], folders[SEPARATE_STEPS_MAX:]
+    return [[folder] for folder in separate] + ([rest] if rest else [])

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the agent with the project's environment; a cluster must run (scripts/local_cluster.py start).
-# Arguments go to agent.py; without any it asks for commands.
+# Run the agent in the project's environment. Needs a cluster (scripts/local_cluster.py start).
+# Arguments are passed to agent.py. Without any, it runs interactively.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 python=$here/../../.venv/bin/python

@@ -1,8 +1,8 @@
-"""What the agent can do to the world: look at one folder, calculate, write a report.
+"""The agent's tools: examine one directory, calculate, and write a report.
 
-A tool takes JSON and returns JSON; what goes wrong is an ordinary result, {"error": ...}. Each tool
-may be run twice with the same arguments and leaves the same behind: the agent relies on that when
-it died after acting and before remembering. Nothing outside the folder is read.
+A tool takes and returns JSON, and reports failure as {"error": ...}. Tools are idempotent, because
+the agent repeats a call if it crashed before storing the result. They never read outside the
+directory.
 """
 
 from __future__ import annotations
@@ -11,28 +11,26 @@ import ast
 import operator
 import os
 from collections import Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from typing import Any
 
 FILE_BYTES_MAX = 1024 * 1024
 EXPRESSION_LENGTH_MAX = 1000
 POWER_MAX = 64
 RESULT_MAX = 10**300
-# Folders that hold no work of the repository's authors.
+# Directories of generated or third-party files.
 SKIPPED = {"__pycache__", "build", "dist", "node_modules", "venv"}
 
 Number = int | float
 
 
 class ToolError(Exception):
-    """What a tool could not do; the agent reads it and goes on."""
+    """A tool failed. The agent receives the message as the result and continues."""
 
 
 class Toolbox:
-    """The tools, bound to the folder they look at and the folder reports go to."""
+    """The tools, bound to an input directory and a directory for reports."""
 
     def __init__(self, folder: Path, reports: Path) -> None:
         self._folder = folder.resolve()
@@ -50,7 +48,7 @@ class Toolbox:
         return list(self._tools)
 
     def run(self, tool: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """The tool's result, or {"error": ...}."""
+        """Return the tool's result, or {"error": ...}."""
         if tool not in self._tools:
             return {"error": f"there is no tool {tool!r}; there are {', '.join(self._tools)}"}
         try:
@@ -59,12 +57,12 @@ class Toolbox:
             return {"error": f"{tool}: {error}"}
 
     def list_files(self, suffix: str) -> dict[str, Any]:
-        """How many files with this suffix each top-level folder holds; "." is the top itself."""
+        """Count the files with this suffix in each top-level directory; "." is the root."""
         folders = Counter(path.parts[0] if path.parts[1:] else "." for path in self._walk(suffix))
         return {"folders": dict(sorted(folders.items())), "files": folders.total()}
 
     def count(self, folders: list[str], suffix: str, what: str) -> dict[str, Any]:
-        """Counts lines, words, or how often a text occurs, in the files of top-level folders."""
+        """Count lines, words or occurrences of a text in the given top-level directories."""
         files = total = 0
         for path in self._walk(suffix):
             if (path.parts[0] if path.parts[1:] else ".") not in folders:
@@ -74,7 +72,7 @@ class Toolbox:
         return {"files": files, "count": total}
 
     def read_file(self, path: str, lines: int = 20) -> dict[str, Any]:
-        """The first lines of one file."""
+        """Return the first lines of a file."""
         inside = (self._folder / path).resolve()
         if not inside.is_relative_to(self._folder):
             raise ToolError(f"{path} is not inside {self._folder}")
@@ -82,11 +80,11 @@ class Toolbox:
         return {"path": path, "lines": text[:lines], "more": len(text) > lines}
 
     def calculate(self, expression: str) -> dict[str, Any]:
-        """The value of an arithmetic expression; nothing but numbers and operators is accepted."""
+        """Evaluate an arithmetic expression that contains only numbers and operators."""
         return {"expression": expression, "value": evaluate(expression)}
 
     def write_report(self, name: str, text: str) -> dict[str, Any]:
-        """Writes a report, whole or not at all; writing it again changes nothing."""
+        """Write a report atomically."""
         if Path(name).name != name:
             raise ToolError(f"a report is called by a plain file name, not {name!r}")
         self._reports.mkdir(parents=True, exist_ok=True)
@@ -101,7 +99,7 @@ class Toolbox:
             folders[:] = sorted(f for f in folders if f not in SKIPPED and not _hidden(f))
             for name in sorted(files):
                 path = Path(here) / name
-                # A link may lead out of the folder.
+                # A symlink may point outside the directory.
                 if name.endswith(suffix) and not _hidden(name) and not path.is_symlink():
                     yield path.relative_to(self._folder)
 
@@ -135,7 +133,7 @@ _BINARY: dict[type[ast.operator], Callable[[Any, Any], Number]] = {
 
 
 def evaluate(expression: str) -> Number:
-    """Walks the syntax tree of an expression; never executes any of it."""
+    """Evaluate an expression by walking its syntax tree, without executing it."""
     if len(expression) > EXPRESSION_LENGTH_MAX:
         raise ToolError(f"an expression has at most {EXPRESSION_LENGTH_MAX} characters")
     try:
@@ -156,6 +154,6 @@ def _value(node: ast.expr) -> Number:
                 raise ToolError(f"powers go up to {POWER_MAX}, of numbers up to 10**9")
             result = _BINARY[type(op)](first, second)
             if isinstance(result, complex) or not abs(result) < RESULT_MAX:
-                raise ToolError("the result is not a real number of a size worth telling")
+                raise ToolError("the result is too large or not a real number")
             return result
-    raise ToolError(f"{ast.unparse(node)!r} is no arithmetic")
+    raise ToolError(f"{ast.unparse(node)!r} is not an arithmetic expression")

@@ -1,11 +1,11 @@
-"""Refunds customers once a person has approved it: an agent of LangGraph that survives crashes.
+"""A crash-safe LangGraph agent that refunds customers after human approval.
 
-    python agent.py ask ada "Order 7 never came"      proposes a refund, and waits
-    python agent.py answer ada yes                    somebody decides, and the agent goes on
-    python agent.py resume ada                        goes on after a crash
+    python agent.py ask ada "Order 7 never came"      propose a refund and wait
+    python agent.py answer ada yes                    approve it and continue
+    python agent.py resume ada                        continue after a crash
 
-What is decided and paid lies beside LangGraph's own keys in the agent `ada`, so all of it can be
-replayed, forked and explained together.
+Decisions and payments are stored alongside LangGraph's checkpoints in the agent `ada`, so they can
+be replayed, forked and explained together.
 """
 
 import argparse
@@ -32,14 +32,14 @@ class Case(TypedDict, total=False):
 
 
 class Desk:
-    """The steps of the agent; `crashes` kills it behind the payment, before LangGraph knows."""
+    """The graph's nodes. With `crashes`, the process dies between payment and checkpoint."""
 
     def __init__(self, client: Statehouse, *, crashes: bool = False) -> None:
         self.client = client
         self.crashes = crashes
 
     def propose(self, case: Case, config: RunnableConfig) -> Case:
-        """Decides what to offer. Here you would ask your model."""
+        """Decide how much to refund. A real agent would call its model here."""
         complaint = case["complaint"]
         order = re.search(r"\d+", complaint)
         price = PRICES.get(order[0], 0) if order else 0
@@ -48,11 +48,11 @@ class Desk:
         return {"refund": refund}
 
     def approve(self, case: Case) -> Case:
-        """Waits for a person, for days if need be: no process has to run meanwhile."""
+        """Wait for approval. No process needs to run in the meantime."""
         return {"outcome": interrupt(f"refund {case['refund']}?")}
 
     def pay(self, case: Case, config: RunnableConfig) -> Case:
-        """Pays once: after a crash this step runs again, and finds the payment."""
+        """Pay once. After a crash, this step runs again and finds the existing payment."""
         thread = _thread(config)
 
         def pay_once(tx: Transaction) -> None:
@@ -67,7 +67,7 @@ class Desk:
         return {"outcome": f"refunded {case['refund']}" if is_paid else "declined"}
 
     def decide(self, thread: str, answer: str, person: str) -> None:
-        """Keeps who decided what, and on which proposal."""
+        """Record the decision, who made it, and the proposal that it refers to."""
         with self.client.begin_transaction(actor=person, reason=f"said {answer}") as tx:
             tx.get_state(thread, "proposal")
             tx.write(thread, "approval", answer)
@@ -85,8 +85,8 @@ def main() -> None:
     parser.add_argument("command", choices=["ask", "answer", "resume"])
     parser.add_argument("thread")
     parser.add_argument("text", nargs="?", default="")
-    parser.add_argument("--by", default="somebody", metavar="NAME", help="who answers")
-    parser.add_argument("--crash", action="store_true", help="die right after the payment")
+    parser.add_argument("--by", default="reviewer", metavar="NAME", help="name of the approver")
+    parser.add_argument("--crash", action="store_true", help="crash right after the payment")
     options = parser.parse_args()
     with Statehouse() as client, StatehouseSaver() as saver:
         desk = Desk(client, crashes=options.crash)
@@ -104,7 +104,7 @@ def main() -> None:
         case = agent.invoke(work, thread, durability="sync")
         if questions := case.get("__interrupt__"):
             client.label(options.thread, "asked")
-            print(f"waits for a person: {questions[0].value}")
+            print(f"waiting for approval: {questions[0].value}")
         else:
             print(case["outcome"])
 
