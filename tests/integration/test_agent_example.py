@@ -132,7 +132,7 @@ def test_interactive_prompt_accepts_the_same_commands(cluster, agent_id, example
     result = example.run(stdin=f"ask {QUESTION}\nnonsense\nreset\nresume\nquit\n")
     assert result.returncode == 0
     assert "3 lines in 2 .py files" in result.stdout
-    assert "is no command" in result.stderr
+    assert "unknown command" in result.stderr
     assert "the history stays" in result.stdout
     assert "Nothing was asked yet" in result.stdout
     with Statehouse(url=cluster.endpoints) as client:

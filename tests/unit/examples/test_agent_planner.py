@@ -88,5 +88,5 @@ def test_a_model_decides_from_the_question_and_the_recorded_steps():
 
 @pytest.mark.parametrize("reply", ["", "I do not know", "{}", '{"tool": "x"}', "{broken}"])
 def test_a_model_that_gives_no_action_is_an_error(reply):
-    with pytest.raises(PlanError, match="answered no action"):
+    with pytest.raises(PlanError, match="invalid action from the model"):
         ModelPlanner(lambda _: reply, []).next_action(QUESTION, [])
