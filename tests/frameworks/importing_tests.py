@@ -327,7 +327,7 @@ def test_sessions_of_openai_go_over_unless_others_are_there(statehouse, tmp_path
     asyncio.run(write("bob", items[4:5]))  # and here
     code, output = run(file)
     assert code == 1
-    assert "session bob: there are other items in Statehouse already" in output
+    assert "session bob: Statehouse already has different items" in output
 
 
 def test_of_a_session_with_branches_the_main_line_goes_over(statehouse, tmp_path):

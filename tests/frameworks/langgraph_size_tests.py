@@ -17,7 +17,7 @@ from langgraph.graph.message import add_messages
 from langgraph.types import Send
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reading
 
-from statehouse import Statehouse, Transaction
+from statehouse import AsyncTransaction, Statehouse
 
 THREAD = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
 MIB = 1 << 20
@@ -142,10 +142,10 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
 ):
     """Another program may take the parts of a slow one for those of a dead one."""
     commits = []
-    commit = Transaction.commit
+    commit = AsyncTransaction.commit
 
-    def slow_commit(tx):
-        answer = commit(tx)
+    async def slow_commit(tx):
+        answer = await commit(tx)
         commits.append(answer)
         if len(commits) == 1:
             with Statehouse(url, namespace) as client:
@@ -154,7 +154,7 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
                     other.delete("t", key)
         return answer
 
-    monkeypatch.setattr(Transaction, "commit", slow_commit)
+    monkeypatch.setattr(AsyncTransaction, "commit", slow_commit)
     large = os.urandom(3 * MIB)
     Steps(saver).put(data=large)
     assert values_at(saver, THREAD) == {"data": large}
@@ -162,16 +162,16 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
 
 def test_who_looks_while_a_task_writes_takes_nothing_from_it(saver, monkeypatch):
     """Its parts are there before the record that names them."""
-    steps, commit, looked = Steps(saver), Transaction.commit, []
+    steps, commit, looked = Steps(saver), AsyncTransaction.commit, []
     before = steps.put(text="before")
 
-    def watched_commit(tx):
-        answer = commit(tx)
+    async def watched_commit(tx):
+        answer = await commit(tx)
         if not looked:
             looked.append(saver.get_tuple(THREAD))
         return answer
 
-    monkeypatch.setattr(Transaction, "commit", watched_commit)
+    monkeypatch.setattr(AsyncTransaction, "commit", watched_commit)
     large = os.urandom(2 * MIB)
     saver.put_writes(before, [("data", large)], "task")
     steps.put(text="after")
@@ -243,7 +243,7 @@ def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
         newest = client.get_state("t", "langgraph/newest/").commit_ts
         client.erase("t", prefix="langgraph/channel/", before=newest)
     assert [one.checkpoint["channel_values"] for one in saver.list(THREAD)] == [{"text": "step 2"}]
-    with pytest.raises(LostValueError, match="no longer kept"):
+    with pytest.raises(LostValueError, match="erased or trimmed"):
         saver.get_tuple(first)
 
 
@@ -252,15 +252,15 @@ def die_between_parts(url, namespace):
     saver = StatehouseSaver(url, namespace=namespace)
     steps = Steps(saver)
     steps.put(text="before")
-    commits, commit = [], Transaction.commit
+    commits, commit = [], AsyncTransaction.commit
 
-    def last_commits(tx):
+    async def last_commits(tx):
         if len(commits) == 3:
             os.kill(os.getpid(), signal.SIGKILL)
         commits.append(tx)
-        return commit(tx)
+        return await commit(tx)
 
-    Transaction.commit = last_commits
+    AsyncTransaction.commit = last_commits
     steps.put(text="after", data=os.urandom(20 * MIB))
 
 

@@ -181,7 +181,7 @@ def test_what_rules_of_retention_trim_is_only_the_past(tmp_path, monkeypatch):
             assert [one.values["log"] for one in left] == [
                 one.values["log"] for one in before[: len(left)]
             ]
-            with pytest.raises(LostValueError, match="no longer kept"):
+            with pytest.raises(LostValueError, match="erased or trimmed"):
                 await app.aget_state(before[-1].config)
             assert (await app.ainvoke({"log": [4]}, THREAD))["log"] == [*said, 4, "answer"]
 
@@ -189,7 +189,7 @@ def test_what_rules_of_retention_trim_is_only_the_past(tmp_path, monkeypatch):
 
 
 def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
-    monkeypatch.setattr(reading, "ANCESTORS_AT_ONCE", 4)
+    monkeypatch.setattr(reading, "ANCESTOR_BATCH_SIZE", 4)
     app, client, calls = with_deltas(saver), saver._clients.blocking._client, []
     for number in range(5):
         app.invoke({"log": [number]}, THREAD)
@@ -279,7 +279,7 @@ def test_a_checkpoint_says_so_if_a_value_of_it_was_erased(url):
         app = two_steps(saver)
         app.invoke({"log": []}, THREAD)
         client.erase("t", prefix="langgraph/channel/", reason="she asked for it")
-        with pytest.raises(LostValueError, match="no longer kept"):
+        with pytest.raises(LostValueError, match="erased or trimmed"):
             app.get_state(THREAD)
 
 

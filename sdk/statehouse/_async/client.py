@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import time
@@ -962,7 +961,7 @@ class AsyncStatehouse:
                 pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
                 if pause_s is None:
                     raise
-            await asyncio.sleep(pause_s)
+            await self._session.pause(pause_s)
 
     # -- Undo -------------------------------------------------------------------------------------
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from contextlib import AbstractContextManager, aclosing, nullcontext
+import time
+from contextlib import AbstractContextManager, aclosing, closing, nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from statehouse._extras import requires_extra
@@ -55,6 +56,11 @@ class BlockingSession(Session):
 
     outcome_of = result_of
 
+    @staticmethod
+    def pause(wait_s: float) -> None:
+        """Block the calling thread."""
+        time.sleep(wait_s)
+
     def run(
         self,
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
@@ -62,7 +68,7 @@ class BlockingSession(Session):
     ) -> Result:
         """The result of ``call(session, *arguments)``."""
         forked_process.check()
-        return _finish(call(self, *arguments))
+        return run_inline(call(self, *arguments))
 
     def iterate(
         self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
@@ -72,12 +78,12 @@ class BlockingSession(Session):
         batches = call(self, *arguments)
         try:
             while True:
-                yield from _finish(batches.__anext__())
+                yield from run_inline(batches.__anext__())
                 forked_process.check()
         except StopAsyncIteration:
             return
         finally:
-            _finish(batches.aclose())
+            run_inline(batches.aclose())
 
     def repeat(
         self,
@@ -94,7 +100,7 @@ class BlockingSession(Session):
         def work() -> None:
             rest_s: float | None = wait_s
             while rest_s is not None and not stopped.wait(rest_s):
-                rest_s = _finish(call(self, *arguments))
+                rest_s = run_inline(call(self, *arguments))
             self._stops.discard(stopped)
 
         self._stops.add(stopped)
@@ -112,7 +118,7 @@ class BlockingSession(Session):
         self._channels.close()
 
 
-def _finish(work: Coroutine[Any, Any, Result]) -> Result:
+def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
     """Runs a coroutine to its end; over a blocking transport it never suspends."""
     try:
         work.send(None)
@@ -139,6 +145,11 @@ class AsyncSession(Session):
         if not inspect.isawaitable(running):
             raise InvalidRequestError("transact awaits fn(tx): make fn an async def")
         return running
+
+    @staticmethod
+    async def pause(wait_s: float) -> None:
+        """Suspend the calling task."""
+        await asyncio.sleep(wait_s)
 
     @staticmethod
     async def outcome_of(result: Awaitable[Result] | Result) -> Result:
@@ -214,6 +225,35 @@ class AsyncSession(Session):
                 "this client belongs to another event loop; make one AsyncStatehouse() for each"
             )
         self._loop = loop
+
+
+class InlineSession:
+    """Lets an `AsyncStatehouse` use a `BlockingSession`, so that `run_inline` can drive its calls.
+
+    It supports reads, transactions and streams, but not leases, which need background renewal.
+    """
+
+    def __init__(self, session: BlockingSession) -> None:
+        self._session = session
+        self.jitter = session.jitter
+        self.pause = session.sleep
+        self.result_of = AsyncSession.result_of
+
+    async def run(
+        self,
+        call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
+        *arguments: *Arguments,
+    ) -> Result:
+        """Return the result of `call(session, *arguments)`, without suspending."""
+        return self._session.run(call, *arguments)
+
+    async def iterate(
+        self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the items of the batches of `call(session, *arguments)`, without suspending."""
+        with closing(self._session.iterate(call, *arguments)) as items:
+            for item in items:
+                yield item
 
 
 async def _items(batches: Batches) -> AsyncGenerator[Any, None]:

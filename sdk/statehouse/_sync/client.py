@@ -959,7 +959,7 @@ class Statehouse:
                 pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
                 if pause_s is None:
                     raise
-            time.sleep(pause_s)
+            self._session.pause(pause_s)
 
     # -- Undo -------------------------------------------------------------------------------------
 

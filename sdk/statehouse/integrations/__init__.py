@@ -1,1 +1,1 @@
-"""Keeps the state of agent frameworks in Statehouse: one module for each framework."""
+"""Storage backends for agent frameworks, one module per framework."""

@@ -1,4 +1,4 @@
-"""Keeps the files of Anthropic's memory tool as keys of one agent.
+"""Backend for Anthropic's memory tool: its files are the keys of one agent.
 
 A file is the key `/memories/<random id>` with the value ``{"path": ..., "text": ...}``. The model
 chooses the paths, so they are content, and key names cannot be erased. A renamed file keeps its
@@ -10,22 +10,19 @@ from __future__ import annotations
 import posixpath
 from secrets import token_hex
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from anthropic.lib.tools import (
-    BetaAbstractMemoryTool,
-    BetaAsyncAbstractMemoryTool,
-    ToolError,
-)
-
+from statehouse._extras import requires_extra
 from statehouse.integrations.batching import OPERATIONS_MAX
-from statehouse.integrations.clients import arun, run, verifying
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import finish_erasures, schedule_erasure
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+with requires_extra("anthropic"):
+    from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
 
-    from statehouse import AsyncStatehouse, AsyncTransaction, Statehouse, StateResult, Transaction
+from collections.abc import Callable
+
+from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 
 _ACTOR: Final = "anthropic-memory"
 _ROOT: Final = "/memories"
@@ -33,110 +30,115 @@ _CLEAR: Final = SimpleNamespace(command="clear")
 _DELETING: Final = ("delete", "clear")
 
 Files = dict[str, str]
-"""The text of each file by its path. Folders are there while they hold a file."""
+"""The text of each file, by path. A directory exists as long as it contains a file."""
 
 
-class StatehouseMemoryTool(BetaAbstractMemoryTool):
-    """A memory tool for ``client.beta.messages.tool_runner(tools=[...])``; the client stays yours.
+class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
+    """A memory tool for `client.beta.messages.tool_runner(tools=[...])`.
 
-    Each command is one commit and reads the whole memory, so give an agent of its own to each. Only
-    the deletion of more than 1,000 files takes several. A file has at most 1 MiB (TooLargeError).
-    What the model does wrong is a ToolError.
+    Each command reads all files, so use a separate agent for each memory. A command is one commit,
+    unless it deletes more than 1,000 files. Commands raise `ToolError` for the model's mistakes,
+    `TooLargeError` for a file above 1 MiB, and the client's errors.
 
     Args:
-        client: The client to use.
-        agent_id: The agent that holds the files.
-        erase_on_delete: Whether the command `delete` and `clear_all_memory` also erase the files
-            from history, with their paths. Editing a file never erases its earlier text.
+        client: A client or a URL. A client that you pass in is never closed.
+        agent_id: The agent that owns the files.
+        erase_on_delete: Whether the `delete` command and `clear_all_memory` also erase the files
+            and their paths from history. Editing a file never erases its earlier text.
         **options: Passed to Anthropic's base class.
     """
 
     def __init__(
         self,
-        client: Statehouse,
+        client: ClientOrUrl = None,
         agent_id: str = "memory",
         *,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**options)
-        self._client = verifying(client)
+        self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
 
     def _run(self, command: Any) -> str:
-        erase = self._erase_on_delete and command.command in _DELETING
-        metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
-
-        def apply(tx: Transaction) -> str | None:
-            rows = tx.scan_prefix(self._agent_id, f"{_ROOT}/")
-            return _apply(tx, self._agent_id, command, rows, erase)
-
-        if erase:
-            # The retry of an interrupted delete does not find its file.
-            run(finish_erasures(self._client, self._agent_id, **metadata))
-        while (text := self._client.transact(apply, **metadata)) is None:
-            pass
-        if erase:
-            run(finish_erasures(self._client, self._agent_id, **metadata))
-        return text
+        return self._clients.run(_execute, self._agent_id, command, self._erase_on_delete)
 
     view = create = str_replace = insert = delete = rename = _run
 
     def clear_all_memory(self) -> str:
-        """Deletes all files; history keeps them unless `erase_on_delete` is set."""
+        """Delete all files. They stay in history unless `erase_on_delete` is set.
+
+        Returns:
+            A confirmation for the model.
+        """
         return self._run(_CLEAR)
 
 
-class AsyncStatehouseMemoryTool(BetaAsyncAbstractMemoryTool):
-    """`StatehouseMemoryTool` for asyncio."""
+class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
+    """The asyncio version of `StatehouseMemoryTool`.
+
+    Args:
+        client: A client or a URL. A client that you pass in is never closed.
+        agent_id: The agent that owns the files.
+        erase_on_delete: Whether deleting files also erases them from history.
+        **options: Passed to Anthropic's base class.
+    """
 
     def __init__(
         self,
-        client: AsyncStatehouse,
+        client: ClientOrUrl = None,
         agent_id: str = "memory",
         *,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**options)
-        self._client = verifying(client)
+        self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
 
     async def _run(self, command: Any) -> str:
-        erase = self._erase_on_delete and command.command in _DELETING
-        metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
-
-        async def apply(tx: AsyncTransaction) -> str | None:
-            rows = await tx.scan_prefix(self._agent_id, f"{_ROOT}/")
-            return _apply(tx, self._agent_id, command, rows, erase)
-
-        if erase:
-            await arun(finish_erasures(self._client, self._agent_id, **metadata))
-        while (text := await self._client.transact(apply, **metadata)) is None:
-            pass
-        if erase:
-            await arun(finish_erasures(self._client, self._agent_id, **metadata))
-        return text
+        return await _execute(self._client, self._agent_id, command, self._erase_on_delete)
 
     view = create = str_replace = insert = delete = rename = _run
 
     async def clear_all_memory(self) -> str:
-        """Deletes all files; history keeps them unless `erase_on_delete` is set."""
+        """Delete all files. They stay in history unless `erase_on_delete` is set.
+
+        Returns:
+            A confirmation for the model.
+        """
         return await self._run(_CLEAR)
 
 
-def _apply(
-    tx: Transaction | AsyncTransaction,
-    agent_id: str,
-    command: Any,
-    rows: list[StateResult],
-    erase: bool,
-) -> str | None:
-    """Runs a command on the files and writes what it changed; returns the text for the model.
+async def _execute(
+    client: AsyncStatehouse, agent_id: str, command: Any, erase_on_delete: bool
+) -> str:
+    """Commit a command and return its result for the model."""
+    erase = erase_on_delete and command.command in _DELETING
+    metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-    None: it deletes more files than one transaction can, so it must run again.
+    async def apply(tx: AsyncTransaction) -> str | None:
+        rows = await tx.scan_prefix(agent_id, f"{_ROOT}/")
+        return _apply(tx, agent_id, command, rows, erase)
+
+    if erase:
+        # Do this first: the retry of an interrupted delete fails, because its file is gone.
+        await finish_erasures(client, agent_id, **metadata)
+    while (text := await client.transact(apply, **metadata)) is None:
+        pass
+    if erase:
+        await finish_erasures(client, agent_id, **metadata)
+    return text
+
+
+def _apply(
+    tx: AsyncTransaction, agent_id: str, command: Any, rows: list[StateResult], erase: bool
+) -> str | None:
+    """Apply a command to the files, write the changes, and return the result for the model.
+
+    Returns None if it must run again, because it deletes more files than fit in one transaction.
     """
     # A merge or a revert can leave several keys with one path. The last one written is the file.
     stored = {row.key: _stored_file(row) for row in sorted(rows, key=lambda row: row.commit_ts)}
@@ -162,60 +164,62 @@ def _apply(
 
 
 def _stored_file(row: Any) -> tuple[str, str]:
-    """The path and the text of a file."""
+    """Return a file's path and text."""
     if isinstance(row.value, str):
         return row.key, row.value
     return row.value["path"], row.value["text"]
 
 
 def _path_after(command: Any, path: str) -> str:
-    """Where a file is after a command that succeeded."""
+    """Return a file's path after a successful command."""
     if command.command == "rename":
-        old = _checked(command.old_path)
+        old = _normalize(command.old_path)
         if path == old or path.startswith(f"{old}/"):
-            return _checked(command.new_path) + path.removeprefix(old)
+            return _normalize(command.new_path) + path.removeprefix(old)
     return path
 
 
 def _view(files: Files, command: Any) -> str:
-    path = _checked(command.path)
+    path = _normalize(command.path)
     if path not in files:
         return _listing(files, path, command.path)
     lines, first = files[path].split("\n"), 1
     if command.view_range and len(command.view_range) == 2:
         first, last = max(1, command.view_range[0]), command.view_range[1]
         lines = lines[first - 1 : None if last == -1 else last]
-    shown = _numbered(lines, first)
-    return f"Here's the content of {command.path} with line numbers:\n{shown}"
+    numbered = _numbered(lines, first)
+    return f"Here's the content of {command.path} with line numbers:\n{numbered}"
 
 
-def _listing(files: Files, folder: str, name: str) -> str:
-    """What a folder holds, two levels deep, with sizes."""
-    inside = _inside(files, folder)
-    if not inside and folder != _ROOT:
+def _listing(files: Files, directory: str, name: str) -> str:
+    """List a directory two levels deep, with sizes."""
+    inside = _files_under(files, directory)
+    if not inside and directory != _ROOT:
         raise ToolError(f"The path {name} does not exist. Please provide a valid path.")
     sizes: dict[tuple[str, ...], int] = {}
-    folders = set()
+    directories = set()
     for path in inside:
-        parts = tuple(path.removeprefix(f"{folder}/").split("/"))
+        parts = tuple(path.removeprefix(f"{directory}/").split("/"))
         if any(part.startswith(".") for part in parts):
             continue
         for depth in range(min(len(parts), 2) + 1):
             sizes[parts[:depth]] = sizes.get(parts[:depth], 0) + len(files[path].encode())
             if depth < len(parts):
-                folders.add(parts[:depth])
+                directories.add(parts[:depth])
     lines = [f"{_size(sizes.pop((), 0))}\t{name}"]
     for parts, size in sorted(sizes.items()):
-        lines.append(f"{_size(size)}\t{'/'.join([name, *parts])}{'/' if parts in folders else ''}")
+        lines.append(
+            f"{_size(size)}\t{'/'.join([name, *parts])}{'/' if parts in directories else ''}"
+        )
     header = f"Here're the files and directories up to 2 levels deep in {name}"
     return f"{header}, excluding hidden items:\n" + "\n".join(lines)
 
 
 def _create(files: Files, command: Any) -> str:
-    path = _checked(command.path)
-    if path == _ROOT or path in files or _inside(files, path):
+    path = _normalize(command.path)
+    if path == _ROOT or path in files or _files_under(files, path):
         raise ToolError(f"File {command.path} already exists")
-    _check_folders(files, path)
+    _check_parents(files, path)
     files[path] = command.file_text
     return f"File created successfully at: {command.path}"
 
@@ -259,26 +263,26 @@ def _insert(files: Files, command: Any) -> str:
 
 
 def _delete(files: Files, command: Any) -> str:
-    path = _checked(command.path)
+    path = _normalize(command.path)
     if path == _ROOT:
         raise ToolError("Cannot delete the /memories directory itself")
-    for one in _existing(files, path, command.path):
-        del files[one]
+    for file_path in _existing(files, path, command.path):
+        del files[file_path]
     return f"Successfully deleted {command.path}"
 
 
 def _rename(files: Files, command: Any) -> str:
-    old, new = _checked(command.old_path), _checked(command.new_path)
+    old, new = _normalize(command.old_path), _normalize(command.new_path)
     if old == _ROOT:
         raise ToolError("Cannot rename the /memories directory itself")
-    if new == _ROOT or new in files or _inside(files, new):
+    if new == _ROOT or new in files or _files_under(files, new):
         raise ToolError(f"The destination {command.new_path} already exists")
     moved = _existing(files, old, command.old_path)
     if new.startswith(f"{old}/"):
         raise ToolError(f"Cannot move {command.old_path} into itself")
-    _check_folders(files, new)
-    for one in moved:
-        files[new + one.removeprefix(old)] = files.pop(one)
+    _check_parents(files, new)
+    for file_path in moved:
+        files[new + file_path.removeprefix(old)] = files.pop(file_path)
     return f"Successfully renamed {command.old_path} to {command.new_path}"
 
 
@@ -298,39 +302,39 @@ _COMMANDS: Final[dict[str, Callable[[Files, Any], str]]] = {
 }
 
 
-def _checked(path: str) -> str:
-    """The path without detours. Raises ToolError if it leads out of the memory."""
+def _normalize(path: str) -> str:
+    """Normalize a path. Raises ToolError if it is outside /memories."""
     if path != _ROOT and not path.startswith(f"{_ROOT}/"):
         raise ToolError(f"Path must start with /memories, got: {path}")
-    plain = posixpath.normpath(path)
-    if plain != _ROOT and not plain.startswith(f"{_ROOT}/"):
+    normalized = posixpath.normpath(path)
+    if normalized != _ROOT and not normalized.startswith(f"{_ROOT}/"):
         raise ToolError(f"Path {path} would escape /memories directory")
-    return plain
+    return normalized
 
 
-def _inside(files: Files, folder: str) -> list[str]:
-    return [path for path in files if path.startswith(f"{folder}/")]
+def _files_under(files: Files, directory: str) -> list[str]:
+    return [path for path in files if path.startswith(f"{directory}/")]
 
 
 def _existing(files: Files, path: str, name: str) -> list[str]:
-    """The file, or those in the folder. Raises ToolError if there is none."""
-    found = [path] if path in files else _inside(files, path)
-    if not found:
+    """Return the file, or the files in the directory. Raises ToolError if there are none."""
+    paths = [path] if path in files else _files_under(files, path)
+    if not paths:
         raise ToolError(f"The path {name} does not exist")
-    return found
+    return paths
 
 
 def _file(files: Files, name: str) -> str:
-    path = _checked(name)
+    path = _normalize(name)
     if path in files:
         return path
-    if path == _ROOT or _inside(files, path):
+    if path == _ROOT or _files_under(files, path):
         raise ToolError(f"The path {name} is not a file.")
     raise ToolError(f"The path {name} does not exist. Please provide a valid path.")
 
 
-def _check_folders(files: Files, path: str) -> None:
-    """Raises ToolError if a file lies where the path has a folder."""
+def _check_parents(files: Files, path: str) -> None:
+    """Raise ToolError if a parent of the path is a file."""
     while (path := posixpath.dirname(path)) != _ROOT:
         if path in files:
             raise ToolError(f"{path} is a file, not a directory")

@@ -1,35 +1,31 @@
-"""Divides what is too much for one transaction, and appends to lists of items."""
+"""Splits large writes into transactions, and appends items of any size to lists."""
 
 from __future__ import annotations
 
 import hmac
 import json
 import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from secrets import token_bytes
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from statehouse import Scan
+from statehouse import AsyncStatehouse, AsyncTransaction, Scan, StateResult
 from statehouse.integrations.errors import LostValueError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 
 Item = TypeVar("Item")
 
-# A transaction takes 1,024 operations and 3 MiB; names and what surrounds a value need room, too.
-# A call reads 1,024 keys.
+# A transaction is limited to 1,024 operations and 3 MiB, and a read to 1,024 keys. These limits
+# leave headroom for key names and framing.
 OPERATIONS_MAX: Final = 1000
 BYTES_MAX: Final = 2 * 1024 * 1024
 
-# A value has at most 1 MiB, and three such parts fit into a transaction, with their names.
+# A value is limited to 1 MiB. Three parts of this size and their keys fit in one transaction.
 PART_BYTES_MAX: Final = 960_000
 PARTS_BYTES_MAX: Final = 2_900_000
 READ_BYTES_MAX: Final = 32 * PART_BYTES_MAX
 
 _APPENDED: Final = re.compile(r"(\d{16})-\d{4}")
-"""What a commit adds to the prefix of an append: its commit_ts and an index."""
+"""The suffix of an appended key: the commit_ts and an index."""
 
 
 def batches(
@@ -38,9 +34,9 @@ def batches(
     operations: int = 1,
     bytes_max: int = BYTES_MAX,
 ) -> Iterator[list[Item]]:
-    """The items in order, in as few lists as transactions can take.
+    """Split items, in order, into as few batches as the transaction limits allow.
 
-    operations: how many of them an item needs. One that is too large has a list of its own.
+    Each item costs `operations` operations. An item above `bytes_max` gets its own batch.
     """
     batch: list[Item] = []
     batch_bytes = 0
@@ -57,10 +53,10 @@ def batches(
 
 
 def encoded(item: Any) -> tuple[Any, bytes]:
-    """The item as a value can hold it, and its JSON text.
+    """Return the value to store for an item, and the item's JSON encoding.
 
-    Half an emoji, as JavaScript may cut a text, and NaN are no valid JSON. An item with these is
-    kept as text, which Python's own parser reads.
+    NaN and lone surrogates (JavaScript can cut an emoji in half) are not valid JSON. An item that
+    contains them is stored as bytes, which Python's lenient parser can read.
     """
     try:
         return item, json.dumps(item, ensure_ascii=False, allow_nan=False).encode()
@@ -70,12 +66,12 @@ def encoded(item: Any) -> tuple[Any, bytes]:
 
 
 def decoded(value: Any) -> Any:
-    """The item that `encoded` gave this value for."""
+    """Reverse `encoded`."""
     return json.loads(value) if isinstance(value, bytes) else value
 
 
 def new_salt() -> bytes:
-    """A salt for `store_large`: one for all attempts of a transaction, and never stored."""
+    """Create a salt for `store_large`. Reuse it across retries, and never store it."""
     return token_bytes(16)
 
 
@@ -83,81 +79,83 @@ async def store_large(
     client: AsyncStatehouse,
     tx: AsyncTransaction,
     agent_id: str,
-    folder: str,
+    prefix: str,
     items: Iterable[Any],
     actor: str,
     salt: bytes,
 ) -> list[Any]:
-    """What to store for the items so that `tx` can take it: each itself, or [name, count] of parts.
+    """Return the values that `tx` should write: each item itself, or [name, count] of its parts.
 
-    Parts are committed here, to the folder, and `tx` commits only while they are there. They are
-    named by a salted hash: a repeated attempt finds those of the one before, no two items share
-    them, and the name reveals nothing once they are erased.
+    Parts are committed here, under `prefix`, and `tx` commits only if they are unchanged. They are
+    named by a salted hash, so a retry reuses the parts of the previous attempt, no two items share
+    parts, and the name reveals nothing after they are erased.
     """
     stored: list[Any] = []
     parts: dict[str, bytes] = {}
-    room = BYTES_MAX
+    remaining_bytes = BYTES_MAX
     for index, item in enumerate(items):
         value, data = encoded(item)
-        if len(data) <= min(room, PART_BYTES_MAX):
-            room -= len(data)
+        if len(data) <= min(remaining_bytes, PART_BYTES_MAX):
+            remaining_bytes -= len(data)
             stored.append(value)
             continue
         name = hmac.digest(salt + str(index).encode(), data, "sha256").hex()
         starts = range(0, len(data), PART_BYTES_MAX)
         for number, start in enumerate(starts):
-            parts[f"{folder}{name}/{number:05}"] = data[start : start + PART_BYTES_MAX]
+            parts[f"{prefix}{name}/{number:05}"] = data[start : start + PART_BYTES_MAX]
         stored.append([name, len(starts)])
 
     def size_bytes(key: str) -> int:
         return len(agent_id) + len(key) + len(parts[key])
 
     for keys in batches(parts, size_bytes, bytes_max=PARTS_BYTES_MAX):
-        async with client.begin_transaction(actor=actor) as some:
+        async with client.begin_transaction(actor=actor) as parts_tx:
             for key in keys:
-                some.create(agent_id, key, parts[key])
+                parts_tx.create(agent_id, key, parts[key])
         for key in keys:
-            tx.require(agent_id, key, unchanged_since=some.commit_ts)
+            tx.require(agent_id, key, unchanged_since=parts_tx.commit_ts)
     return stored
 
 
 async def load_large(
-    client: AsyncStatehouse, agent_id: str, folder: str, rows: Sequence[StateResult]
+    client: AsyncStatehouse, agent_id: str, prefix: str, rows: Sequence[StateResult]
 ) -> list[Any]:
-    """The items for which `store_large` returned the values of these rows, all of one read.
+    """Reassemble the items that `store_large` stored. The rows must come from a single read.
 
     Raises:
         LostValueError: A part of an item was erased or deleted.
     """
     items = {row.key: decoded(row.value) for row in rows}
     large: list[Any] = [row for row in rows if is_large(row)]
-    for some in batches(large, lambda row: row.value[1] * PART_BYTES_MAX, bytes_max=READ_BYTES_MAX):
-        scans = [Scan(agent_id, parts_prefix(folder, row)) for row in some]
-        found = await client.read(*scans, at=some[0].served_at)
-        for row, parts in zip(some, found, strict=True):
+    for batch in batches(
+        large, lambda row: row.value[1] * PART_BYTES_MAX, bytes_max=READ_BYTES_MAX
+    ):
+        scans = [Scan(agent_id, parts_prefix(prefix, row)) for row in batch]
+        results = await client.read(*scans, at=batch[0].served_at)
+        for row, parts in zip(batch, results, strict=True):
             if len(parts) != row.value[1]:
                 raise LostValueError(
                     f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(parts)} of its"
-                    f" {row.value[1]} parts are left; erase that key too, to read the rest"
+                    f" {row.value[1]} parts are left; erase that key too, to read the other items"
                 )
             items[row.key] = json.loads(b"".join(part.value for part in parts))
     return list(items.values())
 
 
 def is_large(row: StateResult) -> bool:
-    """Whether `store_large` stored the row's item in parts."""
+    """Return whether `store_large` split the row's item into parts."""
     return isinstance(row.value, list)
 
 
-def parts_prefix(folder: str, row: Any) -> str:
-    """The prefix of the parts of a large item."""
-    return f"{folder}{row.value[0]}/"
+def parts_prefix(prefix: str, row: Any) -> str:
+    """Return the key prefix of a large item's parts."""
+    return f"{prefix}{row.value[0]}/"
 
 
 async def append_all(
     client: AsyncStatehouse, tx: AsyncTransaction, agent_id: str, prefix: str, values: Sequence[Any]
 ) -> None:
-    """Appends values after the last key with the prefix.
+    """Append values after the last key with the prefix.
 
     `tx.append` orders keys by commit_ts. Keys loaded from a dump of another cluster may be ahead of
     this cluster's, and new items would then sort before old ones; those are numbered here instead.

@@ -1,28 +1,27 @@
-"""Keeps the transcripts of the Claude Agent SDK, each session in an agent of its own.
+"""Session store for the Claude Agent SDK, with one agent per session.
 
-The agent is called `claude/<project>/<session>`. Its keys:
+The agent is named `claude/<project>/<session>`. Its keys:
 
     entry/<subpath>/<order>    an entry; the main transcript has no subpath, a subagent's has one
-    uuid/<subpath>/<mark>      marks an entry that is stored, so that a repeated one is not: its
-                               uuid, or its offset from an entry beside it that has one. The second
-                               kind holds the hashes of the entries that were stored there.
-    part/<subpath>/<name>/<n>  parts of an entry above 1 MiB; the entry names them: [name, count]
-    subpath/<subpath>          marks a transcript beside the main one
-    summary                    what the SDK lists the session by, written with each main entry
+    uuid/<subpath>/<marker>    deduplicates entries. The marker is the entry's uuid, or its offset
+                               from a neighbor that has one; then the value lists entry hashes.
+    part/<subpath>/<name>/<n>  parts of an entry above 1 MiB, whose value is [name, count]
+    subpath/<subpath>          exists for each subagent transcript
+    summary                    what the SDK shows in session lists; updated with each main entry
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from claude_agent_sdk import SessionStore, fold_session_summary
-
-from statehouse import Get, InvalidRequestError
+from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
+from statehouse._extras import requires_extra
 from statehouse.integrations.batching import (
     OPERATIONS_MAX,
     append_all,
@@ -33,122 +32,161 @@ from statehouse.integrations.batching import (
     new_salt,
     store_large,
 )
-from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
+with requires_extra("claude"):
     from claude_agent_sdk import (
         SessionKey,
         SessionListSubkeysKey,
+        SessionStore,
         SessionStoreEntry,
         SessionStoreListEntry,
         SessionSummaryEntry,
+        fold_session_summary,
     )
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 
 _ACTOR: Final = "claude-agent-sdk"
 _TRANSCRIPT_KINDS: Final = ("entry", "uuid", "part")
-"""Deleted in this order: no entry is ever there without its mark and its parts."""
+"""Deleted in this order, so that an entry never exists without its marker and its parts."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Marked:
-    """An entry, and the mark by which it is recognized if its batch is repeated."""
+class _MarkedEntry:
+    """An entry with the marker that identifies it when its batch is retried."""
 
     entry: SessionStoreEntry
-    mark: str = ""
+    marker: str = ""
     """Empty if no entry of the batch has a uuid."""
     digest: str = ""
     """The hash of an entry without a uuid. It is only stored in values, which can be erased."""
 
 
-class StatehouseSessionStore(SessionStore):
-    """A `SessionStore` for ``ClaudeAgentOptions(session_store=...)``; the client stays yours.
+class StatehouseSessionStore(ClientOwner, SessionStore):
+    """A `SessionStore` for `ClaudeAgentOptions(session_store=...)`.
 
-    Every method raises the client's errors.
+    Every method can raise the client's errors.
 
     Args:
-        client: The client to use.
+        client: A client or a URL. A client that you pass in is never closed.
         erase_on_delete: Whether `delete` also erases the transcripts from history, and from forks
             of the session.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
-    def __init__(self, client: AsyncStatehouse, *, erase_on_delete: bool = False) -> None:
-        self._client = verifying(client)
+    def __init__(
+        self, client: ClientOrUrl = None, *, erase_on_delete: bool = False, **options: Any
+    ) -> None:
+        self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
 
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
-        """Adds entries behind all others; leaves out those that a repeated batch brings again.
+        """Append entries to a transcript, skipping those that an earlier attempt stored.
 
-        A batch without any uuid is always new, as the SDK asks.
+        Args:
+            key: The project, session and optional subpath.
+            entries: The entries. As the SDK requires, a batch with no uuid is never deduplicated.
         """
         for batch in batches(_marked(entries), lambda item: len(json.dumps(item.entry)), 2):
             append = partial(self._append, key=key, batch=batch, salt=new_salt())
             await self._client.transact(append, actor=_ACTOR)
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
-        """All entries in order, or None if there are none."""
+        """Read a transcript.
+
+        Args:
+            key: The project, session and optional subpath.
+
+        Returns:
+            All entries in order, or None if there are none.
+
+        Raises:
+            LostValueError: Part of a large entry was erased.
+        """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
         return await load_large(self._client, _agent_id(key), _parts(key), rows) or None
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
-        """The sessions of a project, each with the time of its last entry."""
+        """List a project's sessions.
+
+        Args:
+            project_key: The project.
+
+        Returns:
+            Each session's id, and the time of its last entry in Unix milliseconds.
+        """
         summaries = await self._summaries(project_key, preview_bytes=0)
         return [{"session_id": name, "mtime": _mtime_ms(row)} for name, row in summaries.items()]
 
     async def list_session_summaries(self, project_key: str) -> list[SessionSummaryEntry]:
-        """The sessions of a project, each with what the SDK shows of it."""
+        """List a project's sessions with their summaries.
+
+        Args:
+            project_key: The project.
+
+        Returns:
+            The fields of `list_sessions`, and the SDK's summary as "data".
+        """
         return [
             {"session_id": name, "mtime": _mtime_ms(row), "data": decoded(row.value)}
             for name, row in (await self._summaries(project_key)).items()
         ]
 
     async def delete(self, key: SessionKey) -> None:
-        """Deletes a session with all its transcripts, or the one transcript of a subpath.
+        """Delete a session with all its transcripts, or one subagent transcript.
+
+        Args:
+            key: The session. With a subpath, only that transcript is deleted.
 
         Raises:
             InvalidRequestError: The subpath is an empty string.
         """
         agent_id, erase = _agent_id(key), self._erase_on_delete
         if key.get("subpath") is None:
-            metadata = {"actor": _ACTOR, "reason": "session deleted"}
-            await arun(delete_agent(self._client, agent_id, erase=erase, **metadata))
+            metadata: dict[str, Any] = {"actor": _ACTOR, "reason": "session deleted"}
+            await delete_agent(self._client, agent_id, erase=erase, **metadata)
             return
         if not key["subpath"]:
             raise InvalidRequestError(
                 "subpath is empty, so nothing was deleted; omit it to delete the whole session"
             )
-        reason, delete_some = "transcript deleted", partial(_delete_some, key=key, erase=erase)
-        while await self._client.transact(delete_some, actor=_ACTOR, reason=reason):
+        reason, delete_batch = "transcript deleted", partial(_delete_batch, key=key, erase=erase)
+        while await self._client.transact(delete_batch, actor=_ACTOR, reason=reason):
             pass
         if erase:
-            await arun(finish_erasures(self._client, agent_id, actor=_ACTOR, reason=reason))
+            await finish_erasures(self._client, agent_id, actor=_ACTOR, reason=reason)
 
     async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
-        """The subpaths of a session's other transcripts."""
+        """List a session's subagent transcripts.
+
+        Args:
+            key: The project and session.
+
+        Returns:
+            Their subpaths.
+        """
         keys = await self._client.list_keys(_agent_id(key), prefix="subpath/")
         return [unquote(name.removeprefix("subpath/")) for name in keys]
 
     async def _summaries(self, project_key: str, **options: Any) -> dict[str, StateResult]:
-        """The summary of each session of a project, by the session's id."""
+        """Return the summary rows of a project, by session id."""
         prefix = f"claude/{_quoted(project_key)}/"
         agents = await self._client.list_agents(prefix=prefix, live=True)
         summaries: dict[str, StateResult] = {}
         for start in range(0, len(agents), OPERATIONS_MAX):
-            some = agents[start : start + OPERATIONS_MAX]
-            rows = await self._client.read(*[Get(one, "summary") for one in some], **options)
+            batch = agents[start : start + OPERATIONS_MAX]
+            rows = await self._client.read(
+                *[Get(agent_id, "summary") for agent_id in batch], **options
+            )
             summaries |= {
                 unquote(agent_id.removeprefix(prefix)): row
-                for agent_id, row in zip(some, rows, strict=True)
+                for agent_id, row in zip(batch, rows, strict=True)
                 if row.exists
             }
         return summaries
 
     async def _append(
-        self, tx: AsyncTransaction, key: SessionKey, batch: list[_Marked], salt: bytes
+        self, tx: AsyncTransaction, key: SessionKey, batch: list[_MarkedEntry], salt: bytes
     ) -> None:
         agent_id, subpath = _agent_id(key), _subpath(key)
         entries = await self._mark_new(tx, agent_id, f"uuid/{subpath}/", batch)
@@ -169,23 +207,23 @@ class StatehouseSessionStore(SessionStore):
         tx.write(agent_id, "summary", encoded(folded["data"])[0])
 
     async def _mark_new(
-        self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_Marked]
+        self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_MarkedEntry]
     ) -> list[SessionStoreEntry]:
-        """The entries that are not stored yet; marks them."""
-        rows = await tx.get_many(agent_id, [prefix + item.mark for item in batch if item.mark])
+        """Return the entries that are not stored yet, and write their markers."""
+        rows = await tx.get_many(agent_id, [prefix + item.marker for item in batch if item.marker])
         digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
         # Earlier releases put the hash in the key. A transaction would store the names it reads.
         old_keys = [f"{prefix}+{item.digest}" for item in batch if item.digest]
-        old_marks = await self._client.get_many(agent_id, old_keys)
+        old_markers = await self._client.get_many(agent_id, old_keys)
         new = []
         for item in batch:
-            key = prefix + item.mark
+            key = prefix + item.marker
             if item.digest:
-                if item.digest in digests.get(key, []) or old_marks[f"{prefix}+{item.digest}"]:
+                if item.digest in digests.get(key, []) or old_markers[f"{prefix}+{item.digest}"]:
                     continue
                 digests[key] = [*digests.get(key, []), item.digest]
                 tx.write(agent_id, key, digests[key])
-            elif item.mark:
+            elif item.marker:
                 if key in digests:
                     continue
                 digests[key] = []
@@ -194,26 +232,26 @@ class StatehouseSessionStore(SessionStore):
         return new
 
 
-def _marked(entries: list[SessionStoreEntry]) -> list[_Marked]:
-    """The entries of a batch with their marks."""
+def _marked(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:
+    """Assign a deduplication marker to each entry of a batch."""
     uuid_indexes = [index for index, entry in enumerate(entries) if entry.get("uuid")]
     if not uuid_indexes:
-        return [_Marked(entry) for entry in entries]
+        return [_MarkedEntry(entry) for entry in entries]
     marked = []
-    near = uuid_indexes[0]
+    anchor = uuid_indexes[0]
     for index, entry in enumerate(entries):
         if entry.get("uuid"):
-            near = index
-            marked.append(_Marked(entry, _quoted(entry["uuid"])))
+            anchor = index
+            marked.append(_MarkedEntry(entry, _quoted(entry["uuid"])))
         else:
-            uuid, offset = entries[near]["uuid"], index - near
+            uuid, offset = entries[anchor]["uuid"], index - anchor
             digest = sha256(json.dumps([uuid, offset, entry], sort_keys=True).encode()).hexdigest()
-            marked.append(_Marked(entry, f"{_quoted(uuid)}/{offset}", digest))
+            marked.append(_MarkedEntry(entry, f"{_quoted(uuid)}/{offset}", digest))
     return marked
 
 
-async def _delete_some(tx: AsyncTransaction, key: SessionKey, erase: bool) -> bool:
-    """Deletes what one transaction can of a transcript; returns whether more may be left."""
+async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> bool:
+    """Delete one transaction's worth of a transcript, and return whether more may remain."""
     agent_id, subpath = _agent_id(key), _subpath(key)
     prefixes = [f"{kind}/{subpath}/" for kind in _TRANSCRIPT_KINDS]
     keys: list[str] = []
@@ -242,12 +280,12 @@ def _subpath(key: Mapping[str, Any]) -> str:
 
 
 def _parts(key: Mapping[str, Any]) -> str:
-    """What the keys of parts begin with."""
+    """Return the key prefix of a transcript's parts."""
     return f"part/{_subpath(key)}/"
 
 
 def _quoted(name: str) -> str:
-    """Without slashes, which divide the parts of keys, and without control characters."""
+    """Escape slashes, which separate key segments, and control characters."""
     return quote(name, safe="")
 
 

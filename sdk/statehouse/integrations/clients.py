@@ -1,134 +1,148 @@
-"""Shared by all integrations: clients that verify what they read, for threads and event loops."""
+"""Client management shared by all integrations.
+
+Integration logic is written once, as `async def` against `AsyncStatehouse`. Synchronous callers run
+the same coroutines in their own thread, over the blocking transport, without an event loop (see
+`InlineSession`). All reads are verified.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import threading
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from os import PathLike
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from os import PathLike
+from statehouse._session.drivers import (
+    AsyncSession,
+    BlockingSession,
+    InlineSession,
+    open_session,
+    run_inline,
+)
+from statehouse.config import ClientConfig
 
 Result = TypeVar("Result")
 Client = TypeVar("Client")
+Arguments = TypeVarTuple("Arguments")
 
-Plan = Generator[Any, Any, Result]
-"""The body of a method: it yields each call of its client, ``row = yield client.get_state(...)``.
-
-A `Statehouse` has made the call by then; what an `AsyncStatehouse` returned is awaited.
-"""
-
-
-def run(steps: Plan[Result]) -> Result:
-    """Runs a plan that was given a `Statehouse`, and returns its result."""
-    answer = None
-    while True:
-        try:
-            call = steps.send(answer)
-        except StopIteration as end:
-            result: Result = end.value
-            return result
-        answer = list(call) if isinstance(call, Iterator) else call
-
-
-async def arun(steps: Plan[Result]) -> Result:
-    """Runs a plan that was given an `AsyncStatehouse`, and returns its result."""
-    resume: Callable[[], Any] = partial(next, steps)
-    while True:
-        try:
-            call = resume()
-        except StopIteration as end:
-            result: Result = end.value
-            return result
-        try:
-            answer = await (_collected(call) if isinstance(call, AsyncIterator) else call)
-        except Exception as error:
-            resume = partial(steps.throw, error)
-        else:
-            resume = partial(steps.send, answer)
+ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | Sequence[str] | None
+"""A client, one or more `host:port` URLs, or None for the defaults of `Statehouse()`."""
 
 
 class Clients:
-    """One `Statehouse` for all threads, and an `AsyncStatehouse` for each event loop.
+    """One blocking client for all threads, and one asyncio client per event loop.
 
-    All they read is verified.
+    A client that the caller passed in serves the calls of its kind and is never closed. The others
+    are created on first use, with the same settings.
     """
 
     def __init__(
-        self,
-        url: str | Sequence[str] | None = None,
-        *,
-        kept: KeptHead | None = None,
-        **options: Any,
+        self, client: ClientOrUrl = None, *, head_file: HeadFile | None = None, **options: Any
     ) -> None:
-        """url, options: as `Statehouse` takes them. kept: as `verifying` takes it."""
-        self._kept = kept
-        self._make = partial(Statehouse, url, **options)
-        self._make_async = partial(AsyncStatehouse, url, **options)
-        self._client: Statehouse | None = None
+        self._head_file = head_file
+        self._borrowed = client if isinstance(client, Statehouse | AsyncStatehouse) else None
+        if self._borrowed is not None and options:
+            raise InvalidRequestError(
+                f"cannot combine an existing client with {', '.join(options)};"
+                " configure the client instead, or pass a URL"
+            )
+        self._arguments: tuple[Any, ...] = () if client is None else (client,)
+        self._options = options
+        self._blocking: Statehouse | None = None
+        self._inline: AsyncStatehouse | None = None
         self._by_loop: dict[asyncio.AbstractEventLoop, AsyncStatehouse] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     @property
     def blocking(self) -> Statehouse:
         """The client for synchronous callers."""
+        if isinstance(self._borrowed, Statehouse):
+            return verifying(self._borrowed, self._head_file)
         with self._lock:
-            if self._client is None:
-                self._client = verifying(self._make(), self._kept)
-            return self._client
+            if self._blocking is None:
+                self._blocking = self._connect(Statehouse, BlockingSession)
+            return self._blocking
 
     @property
-    def awaiting(self) -> AsyncStatehouse:
-        """The client of the running event loop."""
+    def aio(self) -> AsyncStatehouse:
+        """The client for the running event loop."""
+        if isinstance(self._borrowed, AsyncStatehouse):
+            return verifying(self._borrowed, self._head_file)
         loop = asyncio.get_running_loop()
         with self._lock:
             if loop not in self._by_loop:
-                # Nobody closes the clients of loops that have ended, as those of asyncio.run.
+                # Drop the clients of finished loops: each asyncio.run() would leak one.
                 for closed in [other for other in self._by_loop if other.is_closed()]:
                     del self._by_loop[closed]
-                self._by_loop[loop] = verifying(self._make_async(), self._kept)
+                self._by_loop[loop] = self._connect(AsyncStatehouse, AsyncSession)
             return self._by_loop[loop]
 
-    def run(self, plan: Callable[..., Plan[Result]], *arguments: Any) -> Result:
-        """Runs ``plan(client, *arguments)`` and returns its result."""
-        return run(plan(self.blocking, *arguments))
+    def _connect(
+        self, kind: Callable[..., Client], session: type[BlockingSession | AsyncSession]
+    ) -> Client:
+        if self._borrowed is None:
+            return verifying(kind(*self._arguments, **self._options), self._head_file)
+        config = self._borrowed._config
+        return verifying(_on_session(kind, config, open_session(session, config)), self._head_file)
 
-    async def arun(self, plan: Callable[..., Plan[Result]], *arguments: Any) -> Result:
-        """Runs the plan as `run` does, on the running event loop."""
-        return await arun(plan(self.awaiting, *arguments))
+    def run(
+        self,
+        operation: Callable[[AsyncStatehouse, *Arguments], Coroutine[Any, Any, Result]],
+        *arguments: *Arguments,
+    ) -> Result:
+        """Run `operation(client, *arguments)` in this thread. It may await only the client."""
+        with self._lock:
+            if self._inline is None:
+                blocking = self.blocking
+                session = InlineSession(blocking._session)
+                inline = _on_session(AsyncStatehouse, blocking._config, session)
+                self._inline = verifying(inline, self._head_file)
+            client = self._inline
+        return run_inline(operation(client, *arguments))
 
     def close(self) -> None:
-        """Closes the client for threads."""
+        """Close the blocking client, unless the caller passed it in."""
         with self._lock:
-            client, self._client = self._client, None
+            client, self._blocking, self._inline = self._blocking, None, None
         if client is not None:
             client.close()
 
     async def aclose(self) -> None:
-        """Closes the client of the running event loop, and the one for threads."""
+        """Close this event loop's client and the blocking one, unless the caller passed them in."""
         client = self._by_loop.pop(asyncio.get_running_loop(), None)
         if client is not None:
             await client.close()
         self.close()
 
 
-class Connected:
-    """The base of all that use `Clients`: ``with``, or `close`, ends their connections."""
+def _on_session(kind: Callable[..., Client], config: ClientConfig, session: object) -> Client:
+    """Build a client from resolved settings. It lacks `auth` and `cluster`, which are not used."""
+    client = object.__new__(cast("Any", kind))
+    client._config, client._session = config, session
+    return cast("Client", client)
+
+
+class ClientOwner:
+    """Base class of the integrations: a context manager that closes the clients it created."""
 
     _clients: Clients
 
+    @property
+    def _client(self) -> AsyncStatehouse:
+        return self._clients.aio
+
     def close(self) -> None:
+        """Close the connections of synchronous calls. A client that you passed in stays open."""
         self._clients.close()
 
     async def aclose(self) -> None:
+        """Like `close`, and also close the connections of the running event loop."""
         await self._clients.aclose()
 
     def __enter__(self) -> Self:
@@ -142,10 +156,6 @@ class Connected:
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
-
-
-async def _collected(stream: AsyncIterator[Any]) -> list[Any]:
-    return [item async for item in stream]
 
 
 _READS: Final = {
@@ -162,59 +172,59 @@ _READS: Final = {
 }
 
 
-def verifying(client: Client, kept: KeptHead | None = None) -> Client:
-    """The same client, but all it reads is verified, in transactions, too.
+def verifying(client: Client, head_file: HeadFile | None = None) -> Client:
+    """Wrap a client so that all its reads are verified, including those in transactions.
 
-    kept: history must hold the commit that was kept there.
+    With `head_file`, reads outside transactions also check that history contains the saved commit.
     """
-    return cast("Client", _Verifying(client, kept))
+    return cast("Client", _Verifying(client, head_file))
 
 
 class _Verifying:
-    def __init__(self, client: Any, kept: KeptHead | None) -> None:
+    def __init__(self, client: object, head_file: HeadFile | None) -> None:
         self._client = client
-        self._kept = kept
+        self._head_file = head_file
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._client, name)
         if name not in _READS:
             return method
-        if self._kept is None or name in ("begin_transaction", "transact"):
+        if self._head_file is None or name in ("begin_transaction", "transact"):
             return partial(method, verified=True)
-        return partial(method, verified=self._kept.head or True)
+        return partial(method, verified=self._head_file.head or True)
 
 
-class KeptHead:
-    """The last commit of a program, kept in a file: outside of the cluster, it shows a rollback."""
+class HeadFile:
+    """An application's latest commit, saved outside the cluster in order to detect a rollback."""
 
     def __init__(self, path: str | PathLike[str]) -> None:
         self._path = Path(path)
         self._lock = threading.Lock()
         self.head = self._read()
-        """None: nothing was kept yet."""
+        """None until a commit has been saved."""
 
     def _read(self) -> Head | None:
         if not self._path.exists():
             return None
         try:
-            told = json.loads(self._path.read_text("utf-8"))
-            return Head(told["commit_ts"], bytes.fromhex(told["chain_hash"]))
+            fields = json.loads(self._path.read_text("utf-8"))
+            return Head(fields["commit_ts"], bytes.fromhex(fields["chain_hash"]))
         except (KeyError, TypeError, ValueError):
             raise InvalidRequestError(
-                f"{self._path} holds no head, so nothing shows whether the cluster was set back:"
-                " bring back its copy, or remove it to begin anew"
+                f"{self._path} is not a valid head file, so a rollback of the cluster cannot be"
+                " detected; restore it from a copy, or delete it to trust the current history"
             ) from None
 
-    def keep(self, head: Head) -> None:
-        """Replaces the head that is kept, if this one is later."""
+    def advance(self, head: Head) -> None:
+        """Save a head, unless a later one is already saved."""
         with self._lock:
-            # Other programs may keep theirs in the same file.
-            for known in (self.head, self._read()):
-                if known is not None and known.commit_ts >= head.commit_ts:
-                    self.head = known
+            # Other processes may share the file.
+            for saved in (self.head, self._read()):
+                if saved is not None and saved.commit_ts >= head.commit_ts:
+                    self.head = saved
                     return
-            told = {"commit_ts": head.commit_ts, "chain_hash": head.chain_hash.hex()}
-            new = self._path.with_name(f"{self._path.name}.{token_hex(4)}")
-            new.write_text(json.dumps(told), "utf-8")
-            new.replace(self._path)
+            fields = {"commit_ts": head.commit_ts, "chain_hash": head.chain_hash.hex()}
+            temporary = self._path.with_name(f"{self._path.name}.{token_hex(4)}")
+            temporary.write_text(json.dumps(fields), "utf-8")
+            temporary.replace(self._path)
             self.head = head

@@ -4,4 +4,4 @@ from statehouse import StatehouseError
 
 
 class LostValueError(StatehouseError):
-    """A checkpoint or message exists, but part of it was erased, or trimmed by retention."""
+    """A checkpoint or message exists, but part of it was erased or trimmed by retention."""

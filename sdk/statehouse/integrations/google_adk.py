@@ -1,18 +1,17 @@
-"""Keeps the sessions of Google's Agent Development Kit, each in an agent of its own.
+"""Session service for Google's Agent Development Kit (ADK), with one agent per session.
 
-The agent of a session is called `google-adk/<app>/<user>/<session>`. What all sessions of a user
-share lies in `google-adk/<app>/<user>`, and what all users share in `google-adk/<app>`. The keys:
+A session's agent is named `google-adk/<app>/<user>/<session>`. User-scoped state is stored in
+`google-adk/<app>/<user>`, and app-scoped state in `google-adk/<app>`. The keys:
 
     session            the time of the last event; null before the first
-    state/<key>        a value of the state, in the agent of its scope
+    state/<key>        a state value, in the agent of its scope
     event/<order>      an event
-    part/<name>/<n>    parts of a large event, which names them: [name, count]
-    stored/<hash>      marks an event that is stored, so that a repeated one is not. The name is a
-                       hash of its id and time; the value has a hash of the event, and the revision
-                       that it was appended to.
+    part/<name>/<n>    parts of a large event, whose value is [name, count]
+    stored/<hash>      deduplicates events, by a hash of their id and time. The value has a hash of
+                       the event, and the revision that it was appended to.
 
-The revision of a session is the commit_ts of its key `session`, which every event rewrites. A
-`Session` object carries the revision that it was read at, where ADK's database service keeps its.
+A session's revision is the commit_ts of its `session` key, which every event rewrites. A `Session`
+object carries the revision that it was read at, in the attribute that ADK's database service uses.
 """
 
 from __future__ import annotations
@@ -21,19 +20,13 @@ import asyncio
 import hashlib
 import json
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, unquote
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
-from google.adk.errors import StaleSessionError
-from google.adk.errors.already_exists_error import AlreadyExistsError
-from google.adk.errors.session_not_found_error import SessionNotFoundError
-from google.adk.events.event import Event
-from google.adk.sessions import BaseSessionService, Session, State
-from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
-
-from statehouse import ConflictError, Get, Scan
+from statehouse import AsyncTransaction, ConflictError, Get, Scan, StateResult
+from statehouse._extras import requires_extra
 from statehouse.integrations.batching import (
     append_all,
     decoded,
@@ -42,31 +35,39 @@ from statehouse.integrations.batching import (
     new_salt,
     store_large,
 )
-from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent
 
-if TYPE_CHECKING:
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+with requires_extra("google-adk"):
+    from google.adk.errors import StaleSessionError
+    from google.adk.errors.already_exists_error import AlreadyExistsError
+    from google.adk.errors.session_not_found_error import SessionNotFoundError
+    from google.adk.events.event import Event
+    from google.adk.sessions import BaseSessionService, Session, State
+    from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
 _ACTOR: Final = "google-adk"
 _PARTS: Final = "part/"
-_LISTED_AT_ONCE: Final = 300
-"""Each takes up to three of the 1,024 queries of a call."""
+_LIST_BATCH_SIZE: Final = 300
+"""Each session uses up to three of the 1,024 queries that one read allows."""
 
 
-class StatehouseSessionService(BaseSessionService):
-    """A session service for ``Runner(session_service=...)``; the client stays yours.
+class StatehouseSessionService(ClientOwner, BaseSessionService):
+    """A session service for `Runner(session_service=...)`.
 
-    Besides the errors that ADK knows, every method raises the client's.
+    Besides ADK's errors, every method can raise the client's.
 
     Args:
-        client: The client to use.
+        client: A client or a URL. A client that you pass in is never closed.
         erase_on_delete: Whether `delete_session` also erases the session from history, and erases
-            and removes its forks. The state of `user:` and `app:` stays.
+            and removes its forks. `user:` and `app:` state is kept.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
-    def __init__(self, client: AsyncStatehouse, *, erase_on_delete: bool = False) -> None:
-        self._client = verifying(client)
+    def __init__(
+        self, client: ClientOrUrl = None, *, erase_on_delete: bool = False, **options: Any
+    ) -> None:
+        self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -78,7 +79,20 @@ class StatehouseSessionService(BaseSessionService):
         state: dict[str, Any] | None = None,
         session_id: str | None = None,
     ) -> Session:
-        """Creates a session. Raises AlreadyExistsError."""
+        """Create a session.
+
+        Args:
+            app_name: The application.
+            user_id: The user.
+            state: The initial state. `app:` and `user:` keys are shared; `temp:` keys are dropped.
+            session_id: Defaults to a random UUID.
+
+        Returns:
+            The session, including the shared state.
+
+        Raises:
+            AlreadyExistsError: The id is in use, or belongs to a partly erased session.
+        """
         session_id = (session_id or "").strip() or str(uuid4())
         session = Session(app_name=app_name, user_id=user_id, id=session_id, state=state or {})
         tx = self._client.begin_transaction(actor=_ACTOR, reason="session created")
@@ -110,13 +124,26 @@ class StatehouseSessionService(BaseSessionService):
         session_id: str,
         config: GetSessionConfig | None = None,
     ) -> Session | None:
-        """The session with its state and events, all of one moment; None if there is none."""
+        """Read a session with its state and events from one snapshot.
+
+        Args:
+            app_name: The application.
+            user_id: The user.
+            session_id: The session.
+            config: Limits the events by count or by timestamp.
+
+        Returns:
+            The session, or None if it does not exist.
+
+        Raises:
+            LostValueError: Part of a large event was erased.
+        """
         session_id, config = session_id.strip(), config or GetSessionConfig()
         agent_id, count = _agent_id(app_name, user_id, session_id), config.num_recent_events
-        # Which events are recent is known only after those that are too old are left out.
+        # The count applies after the timestamp filter.
         limit = None if config.after_timestamp is not None else count
         events = Scan(agent_id, "event/", limit=limit, reverse=True)
-        head, own, users, apps, *rows = await self._client.read(
+        head, session_scope, users, apps, *rows = await self._client.read(
             Get(agent_id, "session"),
             Scan(agent_id, "state/"),
             Scan(_agent_id(app_name, user_id), "state/"),
@@ -128,27 +155,35 @@ class StatehouseSessionService(BaseSessionService):
         stored = await load_large(self._client, agent_id, _PARTS, rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
         since = config.after_timestamp or 0.0
-        session = _session((app_name, user_id, session_id), head, own, users, apps)
-        session.events = [one for one in newest_first if one.timestamp >= since][:count][::-1]
+        session = _session((app_name, user_id, session_id), head, session_scope, users, apps)
+        session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
         return session
 
     async def list_sessions(
         self, *, app_name: str, user_id: str | None = None
     ) -> ListSessionsResponse:
-        """The sessions of a user, or of all, without events; the last updated comes last."""
+        """List sessions, without their events.
+
+        Args:
+            app_name: The application.
+            user_id: Defaults to all users.
+
+        Returns:
+            The sessions, the most recently updated last.
+        """
         prefix = _agent_id(app_name, *([] if user_id is None else [user_id])) + "/"
         agents = await self._client.list_agents(prefix=prefix, live=True)
         names = [tuple(unquote(part) for part in agent_id.split("/")[2:]) for agent_id in agents]
-        # Without a second name it is the agent of what a user's sessions share.
-        names = [one for one in names if len(one) == 2]
-        there: list[Session] = []
-        for start in range(0, len(names), _LISTED_AT_ONCE):
-            there += await self._listed(app_name, names[start : start + _LISTED_AT_ONCE])
-        there.sort(key=lambda session: (session.last_update_time, session.user_id, session.id))
-        return ListSessionsResponse(sessions=there)
+        # Skip the agents of user-scoped state, which have no session id.
+        names = [name for name in names if len(name) == 2]
+        sessions: list[Session] = []
+        for start in range(0, len(names), _LIST_BATCH_SIZE):
+            sessions += await self._read_sessions(app_name, names[start : start + _LIST_BATCH_SIZE])
+        sessions.sort(key=lambda session: (session.last_update_time, session.user_id, session.id))
+        return ListSessionsResponse(sessions=sessions)
 
-    async def _listed(self, app_name: str, names: list[tuple[str, ...]]) -> list[Session]:
-        """The sessions of these users and ids, without events."""
+    async def _read_sessions(self, app_name: str, names: list[tuple[str, ...]]) -> list[Session]:
+        """Read sessions by (user id, session id), without their events."""
         users = sorted({user_id for user_id, _ in names})
         shared = [_agent_id(app_name), *[_agent_id(app_name, user_id) for user_id in users]]
         queries: list[Get | Scan] = [Scan(agent_id, "state/") for agent_id in shared]
@@ -156,27 +191,48 @@ class StatehouseSessionService(BaseSessionService):
             agent_id = _agent_id(app_name, *name)
             queries += [Get(agent_id, "session"), Scan(agent_id, "state/")]
         apps, *rows = await self._client.read(*queries)
-        of_user, rows = dict(zip(users, rows, strict=False)), rows[len(users) :]
+        user_rows, rows = dict(zip(users, rows, strict=False)), rows[len(users) :]
         return [
-            _session((app_name, *name), head, own, of_user[name[0]], apps)
-            for name, head, own in zip(names, rows[::2], rows[1::2], strict=True)
+            _session((app_name, *name), head, session_scope, user_rows[name[0]], apps)
+            for name, head, session_scope in zip(names, rows[::2], rows[1::2], strict=True)
             if head.exists
         ]
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
-        """Deletes a session, if there is one; the state that others share stays."""
+        """Delete a session, if it exists. Shared state is kept.
+
+        Args:
+            app_name: The application.
+            user_id: The user.
+            session_id: The session.
+        """
         agent_id = _agent_id(app_name, user_id, session_id.strip())
         metadata = {"actor": _ACTOR, "reason": "session deleted"}
-        await arun(delete_agent(self._client, agent_id, erase=self._erase_on_delete, **metadata))
+        await delete_agent(self._client, agent_id, erase=self._erase_on_delete, **metadata)
 
     async def get_user_state(self, *, app_name: str, user_id: str) -> dict[str, Any]:
-        """What all sessions of a user share, without the prefix `user:`."""
+        """Read the state that all sessions of a user share.
+
+        Args:
+            app_name: The application.
+            user_id: The user.
+
+        Returns:
+            The values by key, without the `user:` prefix.
+        """
         return _state(await self._client.scan_prefix(_agent_id(app_name, user_id), "state/"))
 
     async def append_event(self, session: Session, event: Event) -> Event:
-        """Stores an event and what it changes in one commit, then adds it to `session`.
+        """Store an event and its state changes in one commit, then add it to `session`.
 
-        An equal event is stored once, so a failed call may be repeated.
+        An identical event is stored only once, so a failed call is safe to retry.
+
+        Args:
+            session: The session, which is updated in place.
+            event: The event. Partial events are not stored.
+
+        Returns:
+            The event.
 
         Raises:
             SessionNotFoundError: The session was deleted.
@@ -189,14 +245,16 @@ class StatehouseSessionService(BaseSessionService):
         append = partial(self._append, session=session, event=_as_json(event), salt=new_salt())
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault(agent_id, asyncio.Lock()):
-            tx, mark = await self._client.transact(append, actor=_ACTOR, run_id=event.invocation_id)
-            if mark is None:
+            tx, marker = await self._client.transact(
+                append, actor=_ACTOR, run_id=event.invocation_id
+            )
+            if marker is None:
                 session._storage_update_marker = str(tx.commit_ts)
             elif event in session.events:
                 return event
-            elif mark.value["revision"] == getattr(session, "_storage_update_marker", None):
+            elif marker.value["revision"] == getattr(session, "_storage_update_marker", None):
                 # The call that stored it failed after its commit.
-                session._storage_update_marker = str(mark.commit_ts)
+                session._storage_update_marker = str(marker.commit_ts)
             event = await super().append_event(session, event)
             session.last_update_time = event.timestamp
             return event
@@ -204,15 +262,15 @@ class StatehouseSessionService(BaseSessionService):
     async def _append(
         self, tx: AsyncTransaction, session: Session, event: dict[str, Any], salt: bytes
     ) -> tuple[AsyncTransaction, Any]:
-        """Stores the event; returns the transaction, and the mark if it was stored already."""
+        """Store the event. Return the transaction, and the marker if it was already stored."""
         agent_id = _agent_id(session.app_name, session.user_id, session.id)
-        mark_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
-        head, mark = await tx.read(Get(agent_id, "session"), Get(agent_id, mark_key))
+        marker_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
+        head, marker = await tx.read(Get(agent_id, "session"), Get(agent_id, marker_key))
         if not head.exists:
             raise SessionNotFoundError(f"Session {session.id} not found.")
-        if mark.exists and mark.value["digest"] == digest:
+        if marker.exists and marker.value["digest"] == digest:
             tx.abort()
-            return tx, mark
+            return tx, marker
         if await self._is_stale(tx, agent_id, session, head):
             raise StaleSessionError(
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
@@ -220,7 +278,7 @@ class StatehouseSessionService(BaseSessionService):
             )
         stored = await store_large(self._client, tx, agent_id, _PARTS, [event], _ACTOR, salt)
         await append_all(self._client, tx, agent_id, "event/", stored)
-        tx.write(agent_id, mark_key, {"digest": digest, "revision": str(head.commit_ts)})
+        tx.write(agent_id, marker_key, {"digest": digest, "revision": str(head.commit_ts)})
         tx.write(agent_id, "session", event["timestamp"])
         _write_state(tx, session, event.get("actions", {}).get("state_delta", {}))
         return tx, None
@@ -244,37 +302,41 @@ def _digest(value: Any) -> str:
 
 
 def _as_json(event: Event) -> dict[str, Any]:
-    """The event as it is stored: without the state that lasts for one invocation."""
-    facts: dict[str, Any] = event.model_dump(mode="json", exclude_none=True)
-    delta = facts.get("actions", {}).get("state_delta", {})
+    """Serialize an event for storage, without its `temp:` state."""
+    fields: dict[str, Any] = event.model_dump(mode="json", exclude_none=True)
+    delta = fields.get("actions", {}).get("state_delta", {})
     for key in [key for key in delta if key.startswith(State.TEMP_PREFIX)]:
         del delta[key]
-    return facts
+    return fields
 
 
 def _write_state(tx: AsyncTransaction, session: Session, state: dict[str, Any]) -> None:
-    """Writes each value into the agent of its scope."""
+    """Write each value to the agent of its scope."""
     app, user = _agent_id(session.app_name), _agent_id(session.app_name, session.user_id)
-    own = _agent_id(session.app_name, session.user_id, session.id)
+    session_scope = _agent_id(session.app_name, session.user_id, session.id)
     for key, value in state.items():
         if key.startswith(State.APP_PREFIX):
             agent_id, name = app, key.removeprefix(State.APP_PREFIX)
         elif key.startswith(State.USER_PREFIX):
             agent_id, name = user, key.removeprefix(State.USER_PREFIX)
         else:
-            agent_id, name = own, key
+            agent_id, name = session_scope, key
         if not key.startswith(State.TEMP_PREFIX):
             tx.write(agent_id, f"state/{quote(name, safe='')}", encoded(value)[0])
 
 
-def _session(names: tuple[str, ...], head: Any, own: Any, users: Any, apps: Any) -> Session:
-    """A session without events, from its head and the rows of the state in each scope."""
+def _session(
+    names: tuple[str, ...], head: Any, session_scope: Any, users: Any, apps: Any
+) -> Session:
+    """Build a session without events from its `session` row and the state rows of each scope."""
     app_name, user_id, session_id = names
     session = Session(
         app_name=app_name,
         user_id=user_id,
         id=session_id,
-        state=_state(own) | _state(apps, State.APP_PREFIX) | _state(users, State.USER_PREFIX),
+        state=_state(session_scope)
+        | _state(apps, State.APP_PREFIX)
+        | _state(users, State.USER_PREFIX),
         last_update_time=head.value or head.committed_at.timestamp(),
     )
     session._storage_update_marker = str(head.commit_ts)

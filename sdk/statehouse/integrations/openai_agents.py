@@ -1,27 +1,18 @@
-"""Keeps the sessions of the OpenAI Agents SDK, each in an agent of its own.
+"""Sessions for the OpenAI Agents SDK, with one agent per session.
 
-The agent is called `openai-agents/<session id>`; its keys are `item/<order>`, and for the parts of
-large items `part/<name>/<number>`.
+The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`, and
+`part/<name>/<number>` for the parts of large items.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-try:
-    from agents.memory import (
-        SessionSettings,
-        await_session_mutation,
-        coerce_session_settings,
-        resolve_session_limit,
-    )
-except ModuleNotFoundError as error:
-    # The package index has another one called `agents`.
-    missing = "the OpenAI Agents SDK is not installed: pip install openai-agents"
-    raise ModuleNotFoundError(missing, name=error.name) from None
-
+from statehouse import AsyncTransaction, StateResult
+from statehouse._extras import requires_extra
 from statehouse.integrations.batching import (
     OPERATIONS_MAX,
     append_all,
@@ -31,15 +22,17 @@ from statehouse.integrations.batching import (
     parts_prefix,
     store_large,
 )
-from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
+with requires_extra("openai-agents"):
     from agents import TResponseInputItem
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+    from agents.memory import (
+        SessionSettings,
+        await_session_mutation,
+        coerce_session_settings,
+        resolve_session_limit,
+    )
 
 Result = TypeVar("Result")
 
@@ -47,50 +40,63 @@ _ACTOR: Final = "openai-agents"
 _ITEMS: Final = "item/"
 _PARTS: Final = "part/"
 _REPLACED_MAX: Final = 500
-"""Each takes a delete and a write, and a transaction holds 1,024 operations."""
+"""Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    """The last items of a session, as the SDK's compaction takes them."""
+    """The last items of a session, in the form that the SDK's compaction expects."""
 
     items: list[TResponseInputItem]
     complete: bool
-    """Whether there are no others."""
+    """Whether these are all the items."""
     replace_suffix: Callable[[int, list[TResponseInputItem]], Awaitable[bool]]
-    """Puts others in place of the items from this one on, unless the session went on meanwhile."""
+    """Replaces the items from an index onwards, unless the session has changed."""
 
 
-class StatehouseSession:
-    """A `Session` for ``Runner.run(..., session=...)``; the client stays yours.
+class StatehouseSession(ClientOwner):
+    """A `Session` for `Runner.run(..., session=...)`.
 
-    Every method raises the client's errors. An interrupted write settles before the interruption
-    goes on.
+    Every method can raise the client's errors. If a task is cancelled during a write, the write
+    finishes before the cancellation propagates.
 
     Args:
-        session_id: Names the agent, `openai-agents/<session id>`.
-        client: The client to use.
-        session_settings: Its `limit` applies where a call names none.
+        session_id: The session. Its agent is `openai-agents/<session id>`.
+        client: A client or a URL. A client that you pass in is never closed. With a URL, each
+            session opens its own connections, so share a client between many sessions.
+        session_settings: Its `limit` is the default for `get_items`.
         erase_on_delete: Whether `clear_session`, `pop_item` and compaction also erase the items
             that they remove from history, and from forks of the session.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
     def __init__(
         self,
         session_id: str,
-        client: AsyncStatehouse,
+        client: ClientOrUrl = None,
         session_settings: SessionSettings | dict[str, Any] | None = None,
         *,
         erase_on_delete: bool = False,
+        **options: Any,
     ) -> None:
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
-        self._client = verifying(client)
+        self._clients = Clients(client, **options)
         self._agent_id = f"openai-agents/{session_id}"
         self._erase_on_delete = erase_on_delete
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
-        """The last `limit` items, or all of them, in order."""
+        """Read the session's items.
+
+        Args:
+            limit: Return only this many of the latest items.
+
+        Returns:
+            The items, oldest first.
+
+        Raises:
+            LostValueError: Part of a large item was erased.
+        """
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is None:
             rows = await self._client.scan_prefix(self._agent_id, _ITEMS)
@@ -99,28 +105,33 @@ class StatehouseSession:
             rows.reverse()
         else:
             rows = []
-        return await self._loaded(rows)
+        return await self._load(rows)
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
-        """Adds items behind all others: all in one commit, or none.
+        """Append items atomically.
 
-        Of more than 1,000 items, each thousand is a commit.
+        Args:
+            items: The items. More than 1,000 are committed in batches of 1,000.
         """
 
         async def add() -> None:
             for start in range(0, len(items), OPERATIONS_MAX):
-                some = items[start : start + OPERATIONS_MAX]
-                write = partial(self._add, items=some, salt=new_salt())
+                batch = items[start : start + OPERATIONS_MAX]
+                write = partial(self._add, items=batch, salt=new_salt())
                 await self._client.transact(write, actor=_ACTOR)
 
         await await_session_mutation(add())
 
     async def pop_item(self) -> TResponseInputItem | None:
-        """Removes and returns the last item; None if there is none."""
+        """Remove the last item.
+
+        Returns:
+            The item, or None if the session is empty.
+        """
         return await await_session_mutation(self._delete(self._pop, "item popped"))
 
     async def clear_session(self) -> None:
-        """Removes all items in one commit."""
+        """Remove all items in one commit."""
         removal = delete_agent(
             self._client,
             self._agent_id,
@@ -128,7 +139,7 @@ class StatehouseSession:
             actor=_ACTOR,
             reason="session cleared",
         )
-        await await_session_mutation(arun(removal))
+        await await_session_mutation(removal)
 
     # Without these two, OpenAIResponsesCompactionSession clears the session before it adds to it.
 
@@ -138,7 +149,7 @@ class StatehouseSession:
             return None
         rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit + 1, reverse=True)
         last = rows[:limit][::-1]
-        items = await self._loaded(last)
+        items = await self._load(last)
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
             replace = partial(self._replace, rows=last[start:], items=output, salt=new_salt())
@@ -150,7 +161,7 @@ class StatehouseSession:
         snapshot = await self._get_compaction_snapshot(_REPLACED_MAX)
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
 
-    async def _loaded(self, rows: list[StateResult]) -> list[Any]:
+    async def _load(self, rows: list[StateResult]) -> list[Any]:
         return await load_large(self._client, self._agent_id, _PARTS, rows)
 
     async def _add(
@@ -162,10 +173,10 @@ class StatehouseSession:
     async def _delete(
         self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
     ) -> Result:
-        """Commits a transaction that deletes items, then runs the erasures that it scheduled."""
+        """Commit a transaction that deletes items, then run the erasures that it scheduled."""
         result = await self._client.transact(change, actor=_ACTOR, reason=reason)
         if self._erase_on_delete:
-            await arun(finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason))
+            await finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason)
         return result
 
     async def _replace(
@@ -175,7 +186,7 @@ class StatehouseSession:
         items: list[TResponseInputItem],
         salt: bytes,
     ) -> bool:
-        """Replaces the items of these rows; False: they are no longer the last ones."""
+        """Replace the items of these rows. Return False if they are no longer the last ones."""
         last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
         if not rows or _versions(last[::-1]) != _versions(rows):
             tx.abort()
@@ -189,12 +200,12 @@ class StatehouseSession:
         if not last:
             tx.abort()
             return None
-        (item,) = await self._loaded(last)
+        (item,) = await self._load(last)
         await self._delete_last(tx, last)
         return item
 
     async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
-        """Deletes the last items of the session."""
+        """Delete the last items of the session."""
         for row in rows:
             tx.delete(self._agent_id, row.key)
         if not self._erase_on_delete:

@@ -1,35 +1,28 @@
-"""Keeps the conversations of Pydantic AI, all of a store in one agent.
+"""Conversation store for Pydantic AI, with one agent per store.
 
-Each message is stored once, in a line of messages that follow each other. A branch begins a line of
-its own, so a history is read by one scan for each branch that led to it. The keys:
+Each message is stored once, in a *line*: a sequence of consecutive messages. A branch starts a new
+line, so reading a history takes one scan per branch point. The keys:
 
-    record/<conversation>      what a conversation has besides its messages
-    entry/<id>                 where an entry lies: its line and its place there
-    line/<first id>/<place>    the entry
-    part/<name>/<number>       parts of a large entry, which names them: [name, count]
-    deleted/<conversation>/<n> a deleted conversation whose messages are not erased yet
+    record/<conversation>       a conversation without its messages
+    entry/<id>                  an entry's location: [line, position]
+    line/<first id>/<position>  the entry
+    part/<name>/<number>        parts of a large entry, whose value is [name, count]
+    deleted/<conversation>/<n>  a deleted conversation whose messages are not erased yet
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
-from pydantic import TypeAdapter
-from pydantic_ai.conversation_store import (
-    ConversationConflict,
-    ConversationDetails,
-    ConversationEntry,
-    ConversationRecord,
-    ConversationStore,
-)
-
-from statehouse import Get, Scan
+from statehouse import AsyncTransaction, Get, Scan, StateResult
+from statehouse._extras import requires_extra
 from statehouse.integrations.batching import (
     OPERATIONS_MAX,
     is_large,
@@ -38,21 +31,26 @@ from statehouse.integrations.batching import (
     parts_prefix,
     store_large,
 )
-from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_job, erase_values
 from statehouse.integrations.errors import LostValueError
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+with requires_extra("pydantic-ai"):
+    from pydantic import TypeAdapter
+    from pydantic_ai.conversation_store import (
+        ConversationConflict,
+        ConversationDetails,
+        ConversationEntry,
+        ConversationRecord,
+        ConversationStore,
+    )
 
 _ACTOR: Final = "pydantic-ai"
 _PARTS: Final = "part/"
 _DELETED: Final = "deleted/"
 _DELETION: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
-_ENTRIES_AT_ONCE: Final = 500
-"""Each takes two of the 1,024 operations of a transaction."""
+_ENTRY_BATCH_SIZE: Final = 500
+"""Each entry uses two of the 1,024 operations that a transaction allows."""
 _RECORD: Final = TypeAdapter(ConversationRecord)
 _ENTRY: Final = TypeAdapter(ConversationEntry)
 
@@ -61,39 +59,55 @@ class _LostEntryError(LostValueError, LookupError):
     """Pydantic AI expects a LookupError, and reads again if the conversation changed meanwhile."""
 
 
-class StatehouseConversationStore(ConversationStore):
-    """A `ConversationStore`; the client stays yours.
+class StatehouseConversationStore(ClientOwner, ConversationStore):
+    """A `ConversationStore` for Pydantic AI.
 
-    Besides the errors that Pydantic AI knows, every method raises the client's, and
-    `LostValueError` for a history of which a message was erased.
+    Besides Pydantic AI's errors, every method can raise the client's.
 
     Args:
-        client: The client to use.
-        agent_id: The agent that holds all conversations of the store.
+        client: A client or a URL. A client that you pass in is never closed.
+        agent_id: The agent that owns all conversations of the store.
         erase_on_delete: Whether deleting a conversation erases its record from history, and the
             messages that no other conversation shares. Otherwise all its messages stay.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
     def __init__(
         self,
-        client: AsyncStatehouse,
+        client: ClientOrUrl = None,
         agent_id: str = "pydantic-ai",
         *,
         erase_on_delete: bool = False,
+        **options: Any,
     ) -> None:
-        self._client = verifying(client)
+        self._clients = Clients(client, **options)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
-        """What is kept of a conversation besides its messages, or None."""
+        """Read a conversation without its messages.
+
+        Args:
+            conversation_id: The conversation.
+
+        Returns:
+            Its record, or None if it does not exist.
+        """
         row = await self._client.get_state(self._agent_id, _record_key(conversation_id))
         return _decoded(_RECORD, row.value) if row.exists else None
 
     async def read_records(
         self, *, scope: str | None = None, limit: int | None = None
     ) -> Sequence[ConversationRecord]:
-        """The records of a scope, or all, the last saved first."""
+        """List conversations.
+
+        Args:
+            scope: Only those with this scope. Defaults to all.
+            limit: The maximum number to return.
+
+        Returns:
+            Their records, the most recently saved first.
+        """
         rows = await self._client.scan_prefix(self._agent_id, "record/")
         records = [_decoded(_RECORD, row.value) for row in rows]
         records = [record for record in records if scope is None or record.scope == scope]
@@ -107,19 +121,26 @@ class StatehouseConversationStore(ConversationStore):
         new_entries: Sequence[ConversationEntry] = (),
         expected_revision: str | None,
     ) -> None:
-        """Stores a record and its new entries in one commit. Raises ConversationConflict.
+        """Store a record and its new entries in one commit.
 
-        Of more than 500 entries, the first are committed before: until then, nothing leads to them.
+        Args:
+            record: The conversation's new record.
+            new_entries: Entries that are not stored yet. Beyond 500, the leading ones are committed
+                separately, and are unreachable until the record commits.
+            expected_revision: The stored revision, or None for a new conversation.
+
+        Raises:
+            ConversationConflict: The revision differs, or a referenced entry no longer exists.
         """
-        about: dict[str, Any] = {"record": record, "expected_revision": expected_revision}
-        about["salt"] = new_salt()
-        while len(new_entries) > _ENTRIES_AT_ONCE:
-            first, new_entries = new_entries[:_ENTRIES_AT_ONCE], new_entries[_ENTRIES_AT_ONCE:]
+        arguments: dict[str, Any] = {"record": record, "expected_revision": expected_revision}
+        arguments["salt"] = new_salt()
+        while len(new_entries) > _ENTRY_BATCH_SIZE:
+            first, new_entries = new_entries[:_ENTRY_BATCH_SIZE], new_entries[_ENTRY_BATCH_SIZE:]
             await self._client.transact(
-                partial(self._write, entries=first, is_whole=False, **about), actor=_ACTOR
+                partial(self._write, entries=first, is_final=False, **arguments), actor=_ACTOR
             )
         await self._client.transact(
-            partial(self._write, entries=new_entries, **about), actor=_ACTOR
+            partial(self._write, entries=new_entries, **arguments), actor=_ACTOR
         )
 
     async def write_details(
@@ -130,7 +151,20 @@ class StatehouseConversationStore(ConversationStore):
         expected_revision: str,
         expected: ConversationDetails | None = None,
     ) -> ConversationRecord:
-        """Changes the title or the metadata. Raises ConversationConflict."""
+        """Change a conversation's title or metadata.
+
+        Args:
+            conversation_id: The conversation.
+            details: The fields to change.
+            expected_revision: The stored revision.
+            expected: Fields that must still have these values.
+
+        Returns:
+            The updated record.
+
+        Raises:
+            ConversationConflict: The revision or an expected field differs.
+        """
 
         async def write(tx: AsyncTransaction) -> ConversationRecord:
             # A revision is expected, so there is a record.
@@ -144,13 +178,26 @@ class StatehouseConversationStore(ConversationStore):
         return await self._client.transact(write, actor=_ACTOR)
 
     async def delete(self, conversation_id: str, *, scope: str | None = None) -> None:
-        """Deletes a conversation; also finishes the erasures of deletes that were interrupted."""
+        """Delete a conversation, and finish the erasures of interrupted deletes.
+
+        Args:
+            conversation_id: The conversation.
+            scope: The scope that it must belong to.
+        """
         await super().delete(conversation_id, scope=scope)
         if self._erase_on_delete:
             await self._finish_erasures()
 
     async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
-        """Deletes a record. Raises ConversationConflict."""
+        """Delete a conversation's record.
+
+        Args:
+            conversation_id: The conversation.
+            expected_revision: The stored revision.
+
+        Raises:
+            ConversationConflict: The revision differs.
+        """
 
         async def delete(tx: AsyncTransaction) -> None:
             stored: Any = await self._stored(tx, conversation_id, expected_revision)
@@ -164,7 +211,7 @@ class StatehouseConversationStore(ConversationStore):
             await self._finish_erasures()
 
     async def _finish_erasures(self) -> None:
-        """Erases what deleted conversations held and no remaining one shares.
+        """Erase the messages of deleted conversations that no remaining one shares.
 
         The remaining ones are read after the delete is committed. From then on nothing can fork
         the deleted conversation, so a message that is unused now stays unused.
@@ -184,21 +231,21 @@ class StatehouseConversationStore(ConversationStore):
                     prefixes.append(_line_key(line))
                 parts += [parts_prefix(_PARTS, row) for row in rows if is_large(row)]
             erase = partial(erase_values, self._client, self._agent_id, before=job.commit_ts)
-            # Parts go first: only their entries name them.
-            await arun(erase(prefixes=parts, **_DELETION))
-            await arun(erase(keys=keys, prefixes=prefixes, **_DELETION))
-            await arun(delete_job(self._client, self._agent_id, job, **_DELETION))
+            # Erase parts first: only their entries refer to them.
+            await erase(prefixes=parts, **_DELETION)
+            await erase(keys=keys, prefixes=prefixes, **_DELETION)
+            await delete_job(self._client, self._agent_id, job, **_DELETION)
 
     async def _lines(self, records: Iterable[ConversationRecord]) -> dict[str, int]:
-        """The last place that the histories and branches of these records use in each line."""
+        """Return the last position that these records' histories and branches use in each line."""
         lines: dict[str, int] = {}
         tips = [tip for record in records for tip in (record.head_id, *record.branches) if tip]
         while tips:
             batch, tips = tips[:OPERATIONS_MAX], tips[OPERATIONS_MAX:]
-            places = list(map(_place, await self._existing(map(_entry_key, batch))))
-            new_lines = {line for line, _ in places} - lines.keys()
-            for line, place in places:
-                lines[line] = max(place, lines.get(line, 0))
+            locations = list(map(_location, await self._existing(map(_entry_key, batch))))
+            new_lines = {line for line, _ in locations} - lines.keys()
+            for line, position in locations:
+                lines[line] = max(position, lines.get(line, 0))
             for row in await self._existing(_line_key(line, 0) for line in new_lines):
                 # A history cannot be read past a lost entry, so it uses nothing before it.
                 with suppress(LostValueError):
@@ -211,25 +258,47 @@ class StatehouseConversationStore(ConversationStore):
         return [row for row in rows.values() if row.exists]
 
     async def read_entry(self, entry_id: str) -> ConversationEntry:
-        """The entry. Raises LookupError."""
+        """Read one entry.
+
+        Args:
+            entry_id: The entry.
+
+        Returns:
+            The entry.
+
+        Raises:
+            LookupError: It does not exist, or was erased.
+        """
         return (await self.read_history(entry_id, limit=1))[0]
 
     async def read_history(
         self, head_id: str | None, *, limit: int | None = None
     ) -> list[ConversationEntry]:
-        """The last `limit` entries up to this one, or all, in order. Raises LookupError."""
+        """Read the history that ends at an entry.
+
+        Args:
+            head_id: The last entry, or None for an empty history.
+            limit: Return only this many of the latest entries.
+
+        Returns:
+            The entries, oldest first.
+
+        Raises:
+            LostValueError: An entry is missing or erased. The error is then also a LookupError,
+                unless only part of a large entry is missing.
+        """
         newest_first: list[ConversationEntry] = []
         while head_id is not None and (limit is None or len(newest_first) < limit):
             row = await self._client.get_state(self._agent_id, _entry_key(head_id))
             if not row.exists:
                 raise _LostEntryError(f"no entry {head_id!r} in agent {self._agent_id!r}")
-            line, place = _place(row)
+            line, position = _location(row)
             rows = await self._client.scan_prefix(
                 self._agent_id,
                 _line_key(line),
                 limit=None if limit is None else limit - len(newest_first),
                 reverse=True,
-                after=_line_key(line, place + 1),
+                after=_line_key(line, position + 1),
             )
             stored = await load_large(self._client, self._agent_id, _PARTS, rows)
             entries = [_decoded(_ENTRY, entry) for entry in stored]
@@ -247,7 +316,7 @@ class StatehouseConversationStore(ConversationStore):
     async def _stored(
         self, tx: AsyncTransaction, conversation_id: str, expected_revision: str | None
     ) -> ConversationRecord | None:
-        """The stored record, if it has the expected revision. Raises ConversationConflict."""
+        """Return the stored record. Raises ConversationConflict if its revision differs."""
         row = await tx.get_state(self._agent_id, _record_key(conversation_id))
         stored = _decoded(_RECORD, row.value) if row.exists else None
         if (stored.revision if stored else None) != expected_revision:
@@ -261,22 +330,22 @@ class StatehouseConversationStore(ConversationStore):
         entries: Sequence[ConversationEntry],
         expected_revision: str | None,
         salt: bytes,
-        is_whole: bool = True,
+        is_final: bool = True,
     ) -> None:
         conversation_id = record.conversation_id
         stored = await self._stored(tx, conversation_id, expected_revision)
         encoded = [_encoded(_ENTRY, entry) for entry in entries]
         large = self._agent_id, _PARTS, encoded, _ACTOR, salt
-        before, line, place = None, "", 0
+        before, line, position = None, "", 0
         for entry, value in zip(entries, await store_large(self._client, tx, *large), strict=True):
             if before is not None and entry.parent_id == before:
-                place += 1
+                position += 1
             else:
-                line, place = await self._place_behind_parent(tx, entry, conversation_id)
-            tx.write(self._agent_id, _line_key(line, place), value)
-            tx.write(self._agent_id, _entry_key(entry.id), [line, place])
+                line, position = await self._next_location(tx, entry, conversation_id)
+            tx.write(self._agent_id, _line_key(line, position), value)
+            tx.write(self._agent_id, _entry_key(entry.id), [line, position])
             before = entry.id
-        if not is_whole:
+        if not is_final:
             return
         if record.head_id is not None and record.head_id != before:
             await self._find(tx, record.head_id, conversation_id)
@@ -286,29 +355,29 @@ class StatehouseConversationStore(ConversationStore):
             record = replace(record, title=stored.title, metadata=stored.metadata)
         tx.write(self._agent_id, _record_key(conversation_id), _encoded(_RECORD, record))
 
-    async def _place_behind_parent(
+    async def _next_location(
         self, tx: AsyncTransaction, entry: ConversationEntry, conversation_id: str
     ) -> tuple[str, int]:
-        """The place behind the parent, or the first of a new line if that one is taken."""
+        """Return the position after the parent, or the start of a new line if that is taken."""
         if entry.parent_id is None:
             return entry.id, 0
-        line, place = await self._find(tx, entry.parent_id, conversation_id)
-        following = await tx.get_state(self._agent_id, _line_key(line, place + 1))
-        return (entry.id, 0) if following.exists else (line, place + 1)
+        line, position = await self._find(tx, entry.parent_id, conversation_id)
+        following = await tx.get_state(self._agent_id, _line_key(line, position + 1))
+        return (entry.id, 0) if following.exists else (line, position + 1)
 
     async def _find(
         self, tx: AsyncTransaction, entry_id: str, conversation_id: str
     ) -> tuple[str, int]:
-        """The line and place of a stored entry. Raises ConversationConflict if it is gone."""
+        """Return an entry's line and position. Raises ConversationConflict if it is missing."""
         row = await tx.get_state(self._agent_id, _entry_key(entry_id))
-        if not row.exists or not await tx.get_state(self._agent_id, _line_key(*_place(row))):
+        if not row.exists or not await tx.get_state(self._agent_id, _line_key(*_location(row))):
             raise ConversationConflict(conversation_id)
-        return _place(row)
+        return _location(row)
 
     async def _require_source(
         self, tx: AsyncTransaction, source_id: str, conversation_id: str
     ) -> None:
-        """Rejects a fork of a conversation whose messages may be about to be erased."""
+        """Reject a fork of a conversation whose messages may be about to be erased."""
         source, jobs = await tx.read(
             Get(self._agent_id, _record_key(source_id)),
             Scan(self._agent_id, _jobs_prefix(source_id), limit=1),
@@ -322,15 +391,15 @@ def _encoded(adapter: TypeAdapter[Any], item: Any) -> Any:
 
 
 def _decoded(adapter: TypeAdapter[Any], value: Any) -> Any:
-    """From JSON text: bytes are in base64 there, which the adapter takes from text alone."""
+    """Validate from JSON text, because only then does the adapter decode base64 bytes."""
     return adapter.validate_json(json.dumps(value))
 
 
-def _place(row: StateResult) -> tuple[str, int]:
-    """Where the entry lies that the row is of."""
+def _location(row: StateResult) -> tuple[str, int]:
+    """Return the line and position in an `entry/` row."""
     value: Any = row.value
-    line, place = value
-    return line, place
+    line, position = value
+    return line, position
 
 
 def _record_key(conversation_id: str) -> str:
@@ -345,6 +414,6 @@ def _entry_key(entry_id: str) -> str:
     return f"entry/{quote(entry_id, safe='')}"
 
 
-def _line_key(line: str, place: int | None = None) -> str:
-    """The key of a place in a line, or what all keys of the line begin with."""
-    return f"line/{quote(line, safe='')}/" + ("" if place is None else f"{place:012}")
+def _line_key(line: str, position: int | None = None) -> str:
+    """Return the key of a position in a line, or the line's key prefix."""
+    return f"line/{quote(line, safe='')}/" + ("" if position is None else f"{position:012}")

@@ -1,17 +1,25 @@
-"""What integrations read is verified, whatever way they read it, against the head that was kept."""
+"""Integrations accept a client or a URL, verify every read, and close only their own clients."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import inspect
+import os
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse.integrations.clients import Clients, KeptHead, verifying
+from statehouse.integrations.clients import Clients, HeadFile, verifying
 
-from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse, Transaction
+from statehouse import (
+    AsyncStatehouse,
+    Head,
+    InvalidRequestError,
+    Statehouse,
+    StatehouseError,
+    Transaction,
+)
 
 
 class Recorder:
@@ -35,16 +43,16 @@ def test_every_method_that_can_verify_does(kind):
 
 
 def test_a_head_is_kept_for_the_next_program_and_never_goes_back(tmp_path):
-    first = KeptHead(tmp_path / "head.json")
+    first = HeadFile(tmp_path / "head.json")
     assert first.head is None
     client = verifying(Recorder(), first)
     assert client.get_state("a")[2] == {"verified": True}
     late = Head(7, b"7" * 32)
     for head in (Head(5, b"5" * 32), late, Head(6, b"6" * 32)):
-        first.keep(head)
+        first.advance(head)
     assert client.get_state("a")[2] == {"verified": late}
     assert client.begin_transaction()[2] == {"verified": True}
-    assert KeptHead(tmp_path / "head.json").head == late
+    assert HeadFile(tmp_path / "head.json").head == late
 
 
 def test_transactions_of_an_integration_are_real_ones(statehouse):
@@ -57,35 +65,95 @@ def test_transactions_of_an_integration_are_real_ones(statehouse):
 def test_programs_may_keep_their_heads_in_one_file(tmp_path):
     def keep_many(kept):
         for commit_ts in range(1, 200):
-            kept.keep(Head(commit_ts, b"7" * 32))
+            kept.advance(Head(commit_ts, b"7" * 32))
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(keep_many, [KeptHead(tmp_path / "head.json") for _ in range(4)]))
-    assert KeptHead(tmp_path / "head.json").head is not None
+        list(pool.map(keep_many, [HeadFile(tmp_path / "head.json") for _ in range(4)]))
+    assert HeadFile(tmp_path / "head.json").head is not None
     assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_a_program_that_is_behind_leaves_the_later_head_of_another_one(tmp_path):
-    first, second = (KeptHead(tmp_path / "head.json") for _ in range(2))
+    first, second = (HeadFile(tmp_path / "head.json") for _ in range(2))
     for kept, commit_ts in ((first, 5), (second, 9), (first, 6)):
-        kept.keep(Head(commit_ts, b"7" * 32))
-    assert KeptHead(tmp_path / "head.json").head == first.head == Head(9, b"7" * 32)
+        kept.advance(Head(commit_ts, b"7" * 32))
+    assert HeadFile(tmp_path / "head.json").head == first.head == Head(9, b"7" * 32)
 
 
 def test_a_file_without_a_head_is_refused(tmp_path):
     (tmp_path / "head.json").touch()
-    with pytest.raises(InvalidRequestError, match="holds no head"):
-        KeptHead(tmp_path / "head.json")
+    with pytest.raises(InvalidRequestError, match="not a valid head file"):
+        HeadFile(tmp_path / "head.json")
 
 
 def test_the_client_of_an_event_loop_ends_after_it(statehouse):
     clients = Clients()
 
     async def use():
-        await clients.awaiting.get("a", "k")
-        return weakref.ref(clients.awaiting)
+        await clients.aio.get("a", "k")
+        return weakref.ref(clients.aio)
 
     first = asyncio.run(use())
     asyncio.run(use())
     gc.collect()
     assert first() is None
+
+
+async def read_value(client):
+    return await client.get("a", "k")
+
+
+def test_a_blocking_client_serves_both_kinds_of_call_and_stays_open(statehouse, monkeypatch):
+    with Statehouse(namespace="other") as client:
+        monkeypatch.delenv("STATEHOUSE_URL")
+        client.put("a", "k", 1)
+        clients = Clients(client)
+
+        async def use():
+            values = [await read_value(clients.aio), clients.run(read_value)]
+            await clients.aclose()
+            return values
+
+        assert asyncio.run(use()) == [1, 1]
+        assert client.get("a", "k") == 1
+
+
+async def test_an_asyncio_client_serves_both_kinds_of_call_and_stays_open(statehouse):
+    async with AsyncStatehouse(namespace="other") as client:
+        await client.put("a", "k", 1)
+        clients = Clients(client)
+        assert [await read_value(clients.aio), clients.run(read_value)] == [1, 1]
+        await clients.aclose()
+        assert await client.get("a", "k") == 1
+
+
+def test_a_client_created_from_a_url_is_closed(statehouse):
+    statehouse.put("a", "k", 1)
+    clients = Clients(os.environ["STATEHOUSE_URL"], namespace=statehouse.namespace)
+    assert clients.run(read_value) == 1
+    client = clients.blocking
+    clients.close()
+    with pytest.raises(StatehouseError, match="closed"):
+        client.get("a", "k")
+
+
+def test_options_cannot_be_combined_with_a_client(statehouse):
+    with pytest.raises(InvalidRequestError, match="existing client with namespace"):
+        Clients(statehouse, namespace="other")
+
+
+def test_synchronous_calls_retry_conflicts_and_stream_without_an_event_loop(statehouse):
+    values_read = []
+
+    async def increment(tx):
+        values_read.append(await tx.get("a", "k", 0))
+        if len(values_read) == 1:
+            statehouse.put("a", "k", 10)
+        tx.write("a", "k", values_read[-1] + 1)
+
+    async def use(client):
+        await client.transact(increment)
+        return [version.value async for version in client.history("a", "k")]
+
+    assert Clients(statehouse).run(use) == [10, 11]
+    assert values_read == [0, 10]

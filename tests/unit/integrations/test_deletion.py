@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from statehouse.integrations.clients import arun, run
+from statehouse.integrations.clients import Clients
 from statehouse.integrations.deletion import (
     delete_agent,
     erase_values,
@@ -14,7 +14,11 @@ from statehouse.integrations.deletion import (
     schedule_erasure,
 )
 
-from statehouse import AsyncStatehouse, ManagedKeyError
+from statehouse import AsyncStatehouse, AsyncTransaction, ManagedKeyError
+
+
+def run(client, operation, *arguments, **options):
+    Clients(client).run(lambda inline: operation(inline, *arguments, **options))
 
 
 def stored_values(client):
@@ -23,10 +27,10 @@ def stored_values(client):
 
 @pytest.mark.parametrize("erase", [False, True])
 def test_delete_agent_removes_it_and_can_be_repeated(statehouse, erase):
-    run(delete_agent(statehouse, "session", erase=erase))
+    run(statehouse, delete_agent, "session", erase=erase)
     statehouse.put("session", "item", "secret")
     for _ in range(2):
-        run(delete_agent(statehouse, "session", erase=erase))
+        run(statehouse, delete_agent, "session", erase=erase)
     assert statehouse.list_agents() == []
     assert stored_values(statehouse) == ([] if erase else ["secret"])
 
@@ -37,7 +41,7 @@ def test_delete_agent_erases_an_agent_that_was_removed_earlier(statehouse):
 
     async def delete():
         async with AsyncStatehouse() as client:
-            await arun(delete_agent(client, "session", erase=True))
+            await delete_agent(client, "session", erase=True)
 
     asyncio.run(delete())
     assert stored_values(statehouse) == []
@@ -47,18 +51,18 @@ def test_delete_agent_erases_and_removes_in_one_commit_and_takes_the_forks(state
     statehouse.put("session", "item", "secret")
     statehouse.fork("session", "copy")
     statehouse.put("copy", "summary", "of the secret")
-    run(delete_agent(statehouse, "session", erase=True))
+    run(statehouse, delete_agent, "session", erase=True)
     (last,) = statehouse.replay("session", last=1)
     assert [operation.mark.kind for operation in last.operations] == ["erasure", "removal"]
     assert (statehouse.list_agents(), stored_values(statehouse)) == ([], [])
 
 
 def test_erase_values_skips_unknown_names_and_spares_newer_values(statehouse):
-    run(erase_values(statehouse, "store", keys=["a"], prefixes=["b/"]))
+    run(statehouse, erase_values, "store", keys=["a"], prefixes=["b/"])
     statehouse.put("store", "a", "old")
     statehouse.put("store", "b/1", "old")
     rewritten = statehouse.put("store", "a", "new")
-    run(erase_values(statehouse, "store", keys=["?", "a"], prefixes=["?/", "b/"], before=rewritten))
+    run(statehouse, erase_values, "store", keys=["?", "a"], prefixes=["?/", "b/"], before=rewritten)
     assert stored_values(statehouse) == ["new"]
     assert statehouse.list_keys("store") == ["a"]
 
@@ -70,7 +74,7 @@ def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehous
         schedule_erasure(tx, "store", keys=["a"])
     statehouse.put("store", "a", "new")
     for _ in range(2):
-        run(finish_erasures(statehouse, "store"))
+        run(statehouse, finish_erasures, "store")
     assert "old" not in stored_values(statehouse)
     assert statehouse.list_keys("store") == ["a"]
     assert statehouse.get("store", "a") == "new"
@@ -79,16 +83,21 @@ def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehous
         statehouse.rollback("store", tx.commit_ts)
 
 
-def test_remove_if_empty_spares_a_concurrent_write(statehouse):
+def test_remove_if_empty_spares_a_concurrent_write(statehouse, monkeypatch):
     statehouse.delete("session", "item")
-    steps = remove_if_empty(statehouse, "session")
-    keys = next(steps)
-    statehouse.put("session", "item", "later")
-    with pytest.raises(StopIteration):
-        steps.send(keys)
-    run(remove_if_empty(statehouse, "session"))
+    list_keys = AsyncTransaction.list_keys
+
+    async def list_then_write(*arguments, **options):
+        keys = await list_keys(*arguments, **options)
+        statehouse.put("session", "item", "later")
+        return keys
+
+    with monkeypatch.context() as patch:
+        patch.setattr(AsyncTransaction, "list_keys", list_then_write)
+        run(statehouse, remove_if_empty, "session")
+    run(statehouse, remove_if_empty, "session")
     assert statehouse.get("session", "item") == "later"
     statehouse.delete("session", "item")
     for _ in range(2):
-        run(remove_if_empty(statehouse, "session"))
+        run(statehouse, remove_if_empty, "session")
     assert statehouse.list_agents() == []

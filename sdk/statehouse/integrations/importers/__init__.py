@@ -1,1 +1,1 @@
-"""Copies what frameworks have kept elsewhere into Statehouse: the program `statehouse-import`."""
+"""`statehouse-import`: copies framework data from SQLite or PostgreSQL into Statehouse."""

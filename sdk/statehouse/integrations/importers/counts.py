@@ -1,4 +1,4 @@
-"""Counts what an import did."""
+"""The result of an import."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counts:
-    """What was copied, was there already, had expired, or could not be copied, with the reason."""
+    """How many items were copied, already present or expired, and why others were skipped."""
 
     new: int = 0
     present: int = 0
     expired: int = 0
-    refused: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)

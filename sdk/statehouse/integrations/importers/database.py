@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from statehouse._extras import requires_extra
 
 _SQLITE_COLUMNS: Final = """
 SELECT t.name, c.name FROM sqlite_master t, pragma_table_info(t.name) c
@@ -41,18 +41,18 @@ class Database:
     tables: dict[str, set[str]]
 
     def query(self, text: str, *parameters: Any) -> Iterator[Any]:
-        """The rows of a query whose parameters are written as ``?``."""
+        """Run a query whose parameters are written as `?`, and return its rows."""
         if not isinstance(self.connection, sqlite3.Connection):
             text = text.replace("?", "%s")
         rows: Iterator[Any] = iter(self.connection.execute(text, parameters))
         return rows
 
     def column(self, table: str, name: str, default: str) -> str:
-        """SQL for a column that earlier releases lack: its name, or else the default."""
+        """Return SQL for a column that older schemas lack: its name, or else the default."""
         return name if name in self.tables[table] else default
 
     def count(self, table: str) -> int:
-        """The number of rows in a table; 0 if it does not exist."""
+        """Count the rows of a table; 0 if it does not exist."""
         if table not in self.tables:
             return 0
         return int(next(self.query(f"SELECT count(*) FROM {table}"))[0])
@@ -60,7 +60,7 @@ class Database:
 
 @contextmanager
 def open_sqlite(file: Path) -> Iterator[Database]:
-    """Opens a SQLite file."""
+    """Open a SQLite file read-only."""
     file = file.resolve()
     address = f"{file.as_uri()}?mode=ro"
     # Reading in WAL mode creates a -shm file in the directory. Without one there is no writer, so
@@ -79,8 +79,9 @@ def open_sqlite(file: Path) -> Iterator[Database]:
 
 @contextmanager
 def open_postgres(url: str) -> Iterator[Database]:
-    """Connects to a PostgreSQL database."""
-    import psycopg
+    """Open a read-only transaction on a PostgreSQL database."""
+    with requires_extra("postgres"):
+        import psycopg
 
     with closing(psycopg.connect(url)) as connection:
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from statehouse import ConflictError
-from statehouse.integrations.langgraph.store import item_place
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse import Statehouse
-    from statehouse.integrations.importers.counts import Counts
-    from statehouse.integrations.importers.database import Database
+from statehouse import ConflictError, Statehouse
+from statehouse.integrations.importers.counts import Counts
+from statehouse.integrations.importers.database import Database
+from statehouse.integrations.langgraph.store import item_address
 
 
 def item_rows(database: Database) -> Iterator[Any]:
-    """Each item's namespace, key, value, timestamps and TTL, and the time by the source's clock."""
+    """Query each item's namespace, key, value, timestamps and TTL, and the source's clock."""
     expiry = ", ".join(
         database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")
     )
@@ -28,7 +24,7 @@ def item_rows(database: Database) -> Iterator[Any]:
 
 
 def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
-    """Copies an item with its timestamps and remaining TTL, unless it has expired.
+    """Copy an item with its timestamps and remaining TTL, unless it has expired.
 
     It replaces the copy of an earlier import, but never what the application wrote in Statehouse.
 
@@ -49,7 +45,7 @@ def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
     record |= {field: _utc(time).isoformat() for field, time in times.items() if time}
     if ttl_minutes is not None:
         record["ttl_minutes"] = ttl_minutes
-    agent_id, key = item_place(tuple(prefix.split(".")), name)
+    agent_id, key = item_address(tuple(prefix.split(".")), name)
     stored = client.get_state(agent_id, key)
     if stored.exists and _is_same(stored.value["value"], value):
         counts.present += 1

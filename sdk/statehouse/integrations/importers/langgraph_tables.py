@@ -14,18 +14,15 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from langgraph.checkpoint.serde.types import TASKS
 
+from statehouse.integrations.importers.database import Database
 from statehouse.integrations.langgraph.reading import StoredWrite
-from statehouse.integrations.langgraph.records import WHOLE_CHECKPOINT, Serialized
+from statehouse.integrations.langgraph.records import WHOLE_CHECKPOINT, GraphKeys, Serialized
 from statehouse.integrations.langgraph.writing import Checkpoint
-
-if TYPE_CHECKING:
-    from statehouse.integrations.importers.database import Database
-    from statehouse.integrations.langgraph.records import Place
 
 _SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_IN_A_CHANNEL: Final = 4
@@ -58,11 +55,11 @@ class SaverTables:
         )
         return sorted(rows)
 
-    def writes(self, place: Place, checkpoint_id: str) -> list[StoredWrite]:
+    def writes(self, graph: GraphKeys, checkpoint_id: str) -> list[StoredWrite]:
         """The pending writes of a checkpoint, in LangGraph's order."""
-        return self._select_writes(place, "checkpoint_id = ?", checkpoint_id)
+        return self._select_writes(graph, "checkpoint_id = ?", checkpoint_id)
 
-    def checkpoint(self, place: Place, checkpoint_id: str) -> Checkpoint | None:
+    def checkpoint(self, graph: GraphKeys, checkpoint_id: str) -> Checkpoint | None:
         """A checkpoint whose channel values are `Serialized`; None if it has only writes.
 
         Raises:
@@ -72,11 +69,11 @@ class SaverTables:
         rows = self._database.query(
             f"SELECT {parent}, type, checkpoint, metadata FROM checkpoints"
             f" WHERE {_IN_PLACE} AND {self._id} = ?",
-            *(place.thread, place.ns, checkpoint_id),
+            *(graph.thread, graph.ns, checkpoint_id),
         )
         for parent_id, kind, content, metadata in rows:
             if self._has_blobs:
-                fields = self._with_blobs(place, content, parent_id)
+                fields = self._with_blobs(graph, content, parent_id)
             else:
                 fields = _split(_serialized(kind, content), checkpoint_id)
             plain = json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
@@ -85,20 +82,20 @@ class SaverTables:
             return Checkpoint(fields, plain, parent_id or None, fields["channel_values"])
         return None
 
-    def _select_writes(self, place: Place, condition: str, parameter: str) -> list[StoredWrite]:
+    def _select_writes(self, graph: GraphKeys, condition: str, parameter: str) -> list[StoredWrite]:
         path = self._database.column(self._writes, "task_path", "''")
         value = "blob" if self._has_blobs else "value"
         rows = self._database.query(
             f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes}"
             f" WHERE {_IN_PLACE} AND {condition}",
-            *(place.thread, place.ns, parameter),
+            *(graph.thread, graph.ns, parameter),
         )
         return sorted(
             StoredWrite(path, task, idx, channel, _serialized(kind, data))
             for path, task, idx, channel, kind, data in rows
         )
 
-    def _with_blobs(self, place: Place, fields: Any, parent_id: str | None) -> dict[str, Any]:
+    def _with_blobs(self, graph: GraphKeys, fields: Any, parent_id: str | None) -> dict[str, Any]:
         """A PostgreSQL checkpoint with its values, assembled as the official saver does."""
         inline, versions = fields.get("channel_values") or {}, fields["channel_versions"]
         values = {name: Serialized.of_json(value) for name, value in inline.items()}
@@ -106,24 +103,26 @@ class SaverTables:
         blobs = self._database.query(
             "SELECT channel, type, blob FROM jsonb_each_text(?::jsonb) v JOIN checkpoint_blobs b"
             f" ON b.channel = v.key {version} WHERE {_IN_PLACE} AND type != 'empty'",
-            *(json.dumps(versions), place.thread, place.ns),
+            *(json.dumps(versions), graph.thread, graph.ns),
         )
         values |= {name: _serialized(kind, data) for name, kind, data in blobs}
         if fields["v"] < _SENDS_IN_A_CHANNEL:
-            if sends := self._pending_sends(place, fields.get("pending_sends"), parent_id):
+            if sends := self._pending_sends(graph, fields.get("pending_sends"), parent_id):
                 values[TASKS], versions[TASKS] = sends, max(versions.values(), default=1)
             if "pending_sends" in fields:
                 fields["pending_sends"] = []
         return {**fields, "channel_values": values}
 
-    def _pending_sends(self, place: Place, field: Any, parent_id: str | None) -> Serialized | None:
+    def _pending_sends(
+        self, graph: GraphKeys, field: Any, parent_id: str | None
+    ) -> Serialized | None:
         if field:  # The first releases stored the serialized list there, in base64.
             sends = Serialized(field[0], b64decode(field[1]))
             return None if sends == ("json", b"[]") else sends
         if self._is_shallow:
-            writes = self._select_writes(place, "channel = ?", TASKS)
+            writes = self._select_writes(graph, "channel = ?", TASKS)
         else:
-            writes = self.writes(place, parent_id) if parent_id else []
+            writes = self.writes(graph, parent_id) if parent_id else []
         items = [write.value for write in writes if write.channel == TASKS]
         return Serialized.of_list(items) if items else None
 

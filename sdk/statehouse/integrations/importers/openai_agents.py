@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.integrations.batching import batches
+from statehouse.integrations.importers.counts import Counts
+from statehouse.integrations.importers.database import Database
 from statehouse.integrations.openai_agents import StatehouseSession
-
-if TYPE_CHECKING:
-    from statehouse import AsyncStatehouse
-    from statehouse.integrations.importers.counts import Counts
-    from statehouse.integrations.importers.database import Database
-
 
 _NOT_ON_MAIN: Final = """
 SELECT message_id FROM message_structure WHERE branch_id != 'main'
@@ -21,12 +18,12 @@ EXCEPT SELECT message_id FROM message_structure WHERE branch_id = 'main'
 
 
 def session_ids(database: Database, table: str) -> list[str]:
-    """The ids of all sessions that hold items."""
+    """Return the ids of all non-empty sessions."""
     return sorted(row[0] for row in database.query(f"SELECT DISTINCT session_id FROM {table}"))
 
 
 def _branches(database: Database, session_id: str) -> list[str]:
-    """What an `AdvancedSQLiteSession` holds beside its main line; some items belong to both."""
+    """List the branches of an `AdvancedSQLiteSession` other than main."""
     if "message_structure" not in database.tables:
         return []
     query = "SELECT DISTINCT branch_id FROM message_structure WHERE session_id = ? ORDER BY 1"
@@ -35,11 +32,11 @@ def _branches(database: Database, session_id: str) -> list[str]:
 
 
 def _items(database: Database, table: str, session_id: str, counts: Counts) -> list[Any]:
-    """The items of a session's main line. Reports branches and corrupt rows, which are left out."""
+    """Read the items of the main branch. Other branches and corrupt rows are reported."""
     query = f"SELECT id, message_data FROM {table} WHERE session_id = ?"
     if branches := _branches(database, session_id):
         query += f" AND id NOT IN ({_NOT_ON_MAIN})"
-        counts.refused.append(f"session {session_id}: not copied: {', '.join(branches)}")
+        counts.skipped.append(f"session {session_id}: not copied: {', '.join(branches)}")
     items = []
     for row_id, text in database.query(f"{query} ORDER BY id", session_id):
         try:
@@ -49,7 +46,7 @@ def _items(database: Database, table: str, session_id: str, counts: Counts) -> l
         if isinstance(item, dict):
             items.append(item)
         else:
-            counts.refused.append(
+            counts.skipped.append(
                 f"session {session_id}: not copied: row {row_id} is not a JSON object"
             )
     return items
@@ -58,21 +55,21 @@ def _items(database: Database, table: str, session_id: str, counts: Counts) -> l
 async def copy_session(
     database: Database, table: str, client: AsyncStatehouse, session_id: str, counts: Counts
 ) -> None:
-    """Copies the items of a session that are not there yet, and compares all of them then.
+    """Copy the missing items of a session, then verify the whole session.
 
-    A session that went on in Statehouse stays as it is; so does one with other items.
+    A session that was continued in Statehouse, or has different items there, is left unchanged.
     """
     items = _items(database, table, session_id, counts)
     session = StatehouseSession(session_id, client)
     stored = await session.get_items()
     common = min(len(items), len(stored))
     if items[:common] != stored[:common]:
-        counts.refused.append(f"session {session_id}: there are other items in Statehouse already")
+        counts.skipped.append(f"session {session_id}: Statehouse already has different items")
         return
     for batch in batches(items[common:], lambda item: len(json.dumps(item))):
         await session.add_items(batch)
     if common < len(items) and await session.get_items() != items:
-        counts.refused.append(f"session {session_id}: somebody wrote it meanwhile")
+        counts.skipped.append(f"session {session_id}: another client wrote it during the import")
         return
     counts.present += common
     counts.new += len(items) - common

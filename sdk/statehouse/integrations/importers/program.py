@@ -1,25 +1,22 @@
-"""Runs `statehouse-import`."""
+"""The `statehouse-import` command."""
 
 from __future__ import annotations
 
 import asyncio
 import sqlite3
 import sys
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from statehouse import AsyncStatehouse, StatehouseError
+from statehouse._extras import MissingDependencyError
 from statehouse.integrations.clients import Clients
 from statehouse.integrations.importers.counts import Counts
-from statehouse.integrations.importers.database import open_postgres, open_sqlite
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from statehouse.integrations.importers.database import Database
+from statehouse.integrations.importers.database import Database, open_postgres, open_sqlite
 
 POSTGRES = ("postgresql://", "postgres://")
 
@@ -45,23 +42,21 @@ _BOOKKEEPING_TABLES: Final = {
 @click.command()
 @click.argument("source")
 def main(source: str) -> None:
-    """Copy what an agent framework has kept elsewhere into Statehouse.
+    """Copy an agent framework's data into Statehouse.
 
-    SOURCE is a SQLite file or a postgresql://... address with LangGraph's threads, LangGraph's
-    store, or sessions of the OpenAI Agents SDK. It is only read. Values are copied as they were
-    serialized, and each copy is compared with its source. An interrupted import resumes when it is
-    repeated. The exit code is 1 if anything was left out.
+    SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
+    store, or OpenAI Agents SDK sessions. It is opened read-only. Values are copied in serialized
+    form, and each copy is compared with its source. Run the command again to resume an interrupted
+    import. The exit code is 1 if anything was skipped.
 
-    STATEHOUSE_URL names the cluster.
+    Set STATEHOUSE_URL to the cluster's address.
     """
     expected: tuple[type[Exception], ...] = (sqlite3.Error, StatehouseError, *_postgres_errors())
     try:
         with _open(source) as database:
             is_complete = _import(database)
-    except ModuleNotFoundError as error:
-        raise click.ClickException(
-            f"the package {error.name} is missing here; run this where your agent is installed"
-        ) from None
+    except MissingDependencyError as error:
+        raise click.ClickException(str(error)) from None
     except expected as error:
         raise click.ClickException(
             f"{error}; what was copied stays: fix the cause and repeat the import to resume"
@@ -86,7 +81,7 @@ def _open(source: str) -> Any:
 
 
 def _import(database: Database) -> bool:
-    """Copies all known tables and reports on them; returns whether nothing was left out."""
+    """Copy all known tables, print the results, and return whether nothing was skipped."""
     tables, results = database.tables, []
     remaining = tables.keys() - _BOOKKEEPING_TABLES - _UNSUPPORTED_TABLES.keys()
     if tables.get("checkpoints", set()) >= _CHECKPOINT_COLUMNS:
@@ -100,20 +95,20 @@ def _import(database: Database) -> bool:
         if tables[table] >= _SESSION_COLUMNS and table.isidentifier():
             results.append(_report("items", asyncio.run(_copy_sessions(database, table))))
             remaining.remove(table)
-    left_out = list(_left_out(database, remaining))
-    if not results and not left_out:
+    skipped = list(_skipped_tables(database, remaining))
+    if not results and not skipped:
         raise click.ClickException(
-            "the source holds neither threads or a store of LangGraph nor OpenAI's sessions"
+            "the source contains no LangGraph threads, LangGraph store or OpenAI sessions"
         )
-    for line in left_out:
+    for line in skipped:
         click.echo(line, err=True)
     if remaining:
         click.echo(f"tables that were not read: {', '.join(sorted(remaining))}", err=True)
-    return all(results) and not left_out
+    return all(results) and not skipped
 
 
-def _left_out(database: Database, remaining: set[str]) -> Iterator[str]:
-    """Describes the tables that hold a framework's data and were not copied."""
+def _skipped_tables(database: Database, remaining: set[str]) -> Iterator[str]:
+    """Describe the framework tables that were not copied."""
     for table, content in _UNSUPPORTED_TABLES.items():
         if count := database.count(table):
             yield f"table {table}: not copied: {count} {content}, which Statehouse does not store"
@@ -128,13 +123,13 @@ def _left_out(database: Database, remaining: set[str]) -> Iterator[str]:
             )
 
 
-def _report(what: str, counts: Counts) -> bool:
-    """Prints the counts; returns whether everything was copied."""
+def _report(noun: str, counts: Counts) -> bool:
+    """Print the counts, and return whether everything was copied."""
     expired = f", {counts.expired} had expired" if counts.expired else ""
-    click.echo(f"{counts.new} {what} are new, {counts.present} were there already{expired}")
-    for refusal in counts.refused:
-        click.echo(refusal, err=True)
-    return not counts.refused
+    click.echo(f"{counts.new} {noun} are new, {counts.present} were there already{expired}")
+    for message in counts.skipped:
+        click.echo(message, err=True)
+    return not counts.skipped
 
 
 def _copy_threads(database: Database) -> Counts:
@@ -142,9 +137,9 @@ def _copy_threads(database: Database) -> Counts:
     from statehouse.integrations.importers.langgraph_tables import SaverTables
 
     counts, source = Counts(), SaverTables(database)
-    with closing(Clients()) as clients, _shown(source.threads()) as threads:
+    with closing(Clients()) as clients, _with_progress(source.threads()) as threads:
         for thread in threads:
-            with _refusing(f"thread {thread}", counts):
+            with _skip_invalid(f"thread {thread}", counts):
                 clients.run(copy_thread, source, thread, counts)
     return counts
 
@@ -155,10 +150,10 @@ def _copy_store(database: Database) -> Counts:
     counts = Counts()
     with (
         closing(Clients()) as clients,
-        _shown(item_rows(database), database.count("store")) as rows,
+        _with_progress(item_rows(database), database.count("store")) as rows,
     ):
         for row in rows:
-            with _refusing(f"store item {row[1]!r} in {row[0]!r}", counts):
+            with _skip_invalid(f"store item {row[1]!r} in {row[0]!r}", counts):
                 copy_item(clients.blocking, row, counts)
     return counts
 
@@ -169,24 +164,24 @@ async def _copy_sessions(database: Database, table: str) -> Counts:
     counts = Counts()
     # Two imports at once would each add what the other one does.
     async with AsyncStatehouse() as client, client.lease("statehouse-import", "openai-agents"):
-        with _shown(session_ids(database, table)) as sessions:
+        with _with_progress(session_ids(database, table)) as sessions:
             for session_id in sessions:
-                with _refusing(f"session {session_id}", counts):
+                with _skip_invalid(f"session {session_id}", counts):
                     await copy_session(database, table, client, session_id, counts)
     return counts
 
 
 @contextmanager
-def _refusing(name: str, counts: Counts) -> Iterator[None]:
-    """Reports what is corrupt or invalid, and lets the import continue with the rest."""
+def _skip_invalid(name: str, counts: Counts) -> Iterator[None]:
+    """Record a corrupt or invalid item as skipped, and let the import continue."""
     try:
         yield
     except ValueError as error:
-        counts.refused.append(f"{name}: not all of it was copied: {error}")
+        counts.skipped.append(f"{name}: not all of it was copied: {error}")
 
 
-def _shown(items: Iterable[Any], length: int | None = None) -> Any:
-    """The items, with a bar that moves while a person watches."""
+def _with_progress(items: Iterable[Any], length: int | None = None) -> Any:
+    """Wrap items in a progress bar if stderr is a terminal."""
     if not sys.stderr.isatty():
         return nullcontext(items)
     return click.progressbar(items, length, file=sys.stderr)

@@ -1,7 +1,10 @@
-"""Keeps the state of LangGraph's agents: a checkpointer for threads, and a store across them."""
+"""LangGraph persistence: a checkpointer for threads, and a store that threads share."""
 
-from statehouse.integrations.langgraph.records import LostValueError
-from statehouse.integrations.langgraph.saver import StatehouseSaver
-from statehouse.integrations.langgraph.store import StatehouseStore
+from statehouse._extras import requires_extra
+from statehouse.integrations.errors import LostValueError
+
+with requires_extra("langgraph"):
+    from statehouse.integrations.langgraph.saver import StatehouseSaver
+    from statehouse.integrations.langgraph.store import StatehouseStore
 
 __all__ = ["LostValueError", "StatehouseSaver", "StatehouseStore"]

@@ -1,26 +1,24 @@
-"""Cuts serialized values into pieces, so that one that grew is stored by what is new.
+"""Splits serialized values into chunks, so that only the new part of a growing value is written.
 
-Items that are added to a list are serialized behind those before, whatever channel holds it. So its
-earlier pieces stay as they are; only the length, with which it begins, is another one.
+Appending to a list appends to its serialized form. The earlier chunks stay the same; only the
+length header changes, and it is stored separately.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+CHUNK_BYTES_MAX: Final = 960_000
+"""A value is limited to 1 MiB, and three chunks of this size fit in one transaction."""
 
-PIECE_BYTES_MAX: Final = 960_000
-"""A value of Statehouse may have 1 MiB, and three of these fit into one transaction."""
-
-PIECE_BYTES_MIN: Final = 2048
-"""A shorter last piece is written again together with what follows it, or reads would take long."""
+CHUNK_BYTES_MIN: Final = 2048
+"""A shorter last chunk is merged with the data that follows it, to keep reads fast."""
 
 _NUMBERS: Final = frozenset(range(0xCA, 0xD4))
-"""What a number of more than one byte begins with in msgpack."""
+"""The first bytes of msgpack's multi-byte numbers."""
 
 _LENGTH_BYTES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | {
     0xDC: 3,
@@ -29,77 +27,83 @@ _LENGTH_BYTES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | 
     0xDF: 5,
     **dict.fromkeys(range(0x80, 0xC0), 1),
 }
-"""Of what begins with a length in msgpack, by its first byte: lists, objects, text and bytes."""
+"""The header size of msgpack's arrays, maps, strings and binaries, by first byte."""
 
 
-class Piece(NamedTuple):
-    """A piece of a value, which is never empty."""
+class Chunk(NamedTuple):
+    """A non-empty chunk of a value."""
 
-    stem: str
-    """What its key ends with, if it was written before the commit that names it."""
+    suffix: str
+    """The suffix of its key, if it was written before the commit that references it."""
     size_bytes: int
     digest: bytes
 
 
-class Value(NamedTuple):
-    """A serialized value without the bytes of its pieces."""
+class Layout(NamedTuple):
+    """The layout of a serialized value, without the bytes of its chunks."""
 
     kind: str
-    begin: bytes
-    """The bytes before the first piece."""
-    pieces: tuple[Piece, ...]
+    header: bytes
+    """The bytes before the first chunk."""
+    chunks: tuple[Chunk, ...]
 
     def keys(self, channel: str) -> list[str]:
-        """The keys of its pieces, in order."""
-        return [f"{channel}/{place:06}{piece.stem}" for place, piece in enumerate(self.pieces)]
+        """Return the keys of its chunks, in order."""
+        return [f"{channel}/{index:06}{chunk.suffix}" for index, chunk in enumerate(self.chunks)]
 
-    def told(self) -> list[Any]:
-        """What a checkpoint says of it, as JSON."""
-        stems = groupby(piece.stem for piece in self.pieces)
-        return [self.kind, self.begin.hex(), [[stem, len(list(some))] for stem, some in stems]]
+    def descriptor(self) -> list[Any]:
+        """Return the JSON form that is stored in the checkpoint's record."""
+        suffixes = groupby(chunk.suffix for chunk in self.chunks)
+        return [
+            self.kind,
+            self.header.hex(),
+            [[suffix, len(list(group))] for suffix, group in suffixes],
+        ]
 
 
-def cut(kind: str, data: bytes, before: Value | None, stem: str = "") -> tuple[Value, list[bytes]]:
-    """The value in pieces, and the bytes of the new ones, which are the last.
+def split(
+    kind: str, data: bytes, before: Layout | None, suffix: str = ""
+) -> tuple[Layout, list[bytes]]:
+    """Split a value. Return its layout, and the bytes of the new chunks, which are the last ones.
 
-    before: what is stored of its channel. stem: what the keys of new pieces end with.
+    `before` is the channel's current layout. `suffix` is appended to the keys of new chunks.
     """
     if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBERS):
-        # Numbers and what is empty lie in the checkpoint; whatever may have to be erased does not.
-        return Value(kind, data, ()), []
+        # Numbers and empty values are inlined. Anything that might need erasing is not.
+        return Layout(kind, data, ()), []
     length_bytes = _LENGTH_BYTES.get(data[0], 0) if kind == "msgpack" else 0
-    rest, at = memoryview(data)[length_bytes:], 0
-    pieces: list[Piece] = []
-    for piece in () if before is None else before.pieces:
-        if _digest(rest[at : at + piece.size_bytes]) != piece.digest:
+    rest, offset = memoryview(data)[length_bytes:], 0
+    chunks: list[Chunk] = []
+    for chunk in () if before is None else before.chunks:
+        if _digest(rest[offset : offset + chunk.size_bytes]) != chunk.digest:
             break
-        pieces.append(piece)
-        at += piece.size_bytes
-    if pieces and at < len(rest) and pieces[-1].size_bytes < PIECE_BYTES_MIN:
-        at -= pieces.pop().size_bytes
-    new = [bytes(rest[start : start + PIECE_BYTES_MAX]) for start in _starts(at, len(rest))]
-    pieces += [Piece(stem, len(one), _digest(one)) for one in new]
-    return Value(kind, data[:length_bytes], tuple(pieces)), new
+        chunks.append(chunk)
+        offset += chunk.size_bytes
+    if chunks and offset < len(rest) and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
+        offset -= chunks.pop().size_bytes
+    new = [bytes(rest[start : start + CHUNK_BYTES_MAX]) for start in _starts(offset, len(rest))]
+    chunks += [Chunk(suffix, len(part), _digest(part)) for part in new]
+    return Layout(kind, data[:length_bytes], tuple(chunks)), new
 
 
-def told_keys(channel: str, told: list[Any]) -> list[str]:
-    """The keys of a value's pieces, as a checkpoint tells them."""
-    stems = (stem for stem, count in told[2] for _ in range(count))
-    return [f"{channel}/{place:06}{stem}" for place, stem in enumerate(stems)]
+def chunk_keys(channel: str, descriptor: list[Any]) -> list[str]:
+    """Return the keys of a value's chunks, given its descriptor."""
+    suffixes = (suffix for suffix, count in descriptor[2] for _ in range(count))
+    return [f"{channel}/{index:06}{suffix}" for index, suffix in enumerate(suffixes)]
 
 
-def joined(told: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Value, bytes]:
-    """A value as `cut` describes it, and its bytes, from those of its pieces."""
-    kind, begin = told[0], bytes.fromhex(told[1])
-    pieces = [
-        Piece(key.rpartition("/")[2][6:], len(part), _digest(part))
+def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:
+    """Reverse `split`: return a value's layout and bytes, given its chunks."""
+    kind, header = descriptor[0], bytes.fromhex(descriptor[1])
+    chunks = [
+        Chunk(key.rpartition("/")[2][6:], len(part), _digest(part))
         for key, part in zip(keys, parts, strict=True)
     ]
-    return Value(kind, begin, tuple(pieces)), b"".join([begin, *parts])
+    return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
 
 
 def _starts(start: int, end: int) -> Iterator[int]:
-    return iter(range(start, end, PIECE_BYTES_MAX))
+    return iter(range(start, end, CHUNK_BYTES_MAX))
 
 
 def _digest(data: bytes | memoryview) -> bytes:

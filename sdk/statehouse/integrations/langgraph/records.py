@@ -1,25 +1,22 @@
-"""Names the keys of a thread, and stores serialized values of any size."""
+"""The key layout of a thread, and the encoding of serialized values of any size."""
 
 from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
 import msgspec
 
+from statehouse import AsyncTransaction
 from statehouse.integrations.batching import batches
-from statehouse.integrations.errors import LostValueError as LostValueError
-from statehouse.integrations.langgraph.chunks import PIECE_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from statehouse.integrations.clients import Plan
+from statehouse.integrations.errors import LostValueError
+from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX
 
 THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
@@ -35,22 +32,22 @@ WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
 _PLAIN_JSON: Final = "statehouse-json"
 _SERIALIZED_LIST: Final = "statehouse-list"
 
-# A transaction may have 3 MiB; names, headers and the checkpoint need room, too.
+# A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
 COMMIT_BYTES_MAX: Final = 2_900_000
-TOGETHER_BYTES_MAX: Final = 1_000_000
-"""Of channels, and again of transcripts; what is more is written before the checkpoint."""
+INLINE_BYTES_MAX: Final = 1_000_000
+"""The limit for channels, and separately for transcripts. More is written in earlier commits."""
 
 Versions = dict[str, int]
 
 
 @lru_cache(maxsize=4096)
 def quoted(name: str) -> str:
-    """The name as one part of a key."""
+    """Escape a name for use as one key segment."""
     return quote(name, safe=":|~ ")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class GraphKeys:
     """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph."""
 
     thread: str
@@ -58,65 +55,65 @@ class Place:
 
     @classmethod
     def of(cls, config: dict[str, Any]) -> Self:
-        """The place that a config of LangGraph names."""
+        """Return the graph that a LangGraph config refers to."""
         names = config["configurable"]
         return cls(str(names["thread_id"]), names.get("checkpoint_ns") or "")
 
     @classmethod
     def of_checkpoint(cls, thread: str, key: str) -> tuple[Self, str]:
-        """The place and the id of the checkpoint with this key."""
+        """Parse a checkpoint's key into its graph and id."""
         ns, _, checkpoint_id = key.removeprefix(CHECKPOINTS).partition("/")
         return cls(thread, unquote(ns)), unquote(checkpoint_id)
 
     @property
     def checkpoints(self) -> str:
-        """What the keys of its checkpoints begin with."""
+        """The key prefix of its checkpoints."""
         return f"{CHECKPOINTS}{quoted(self.ns)}/"
 
     @property
     def channels(self) -> str:
-        """What the keys of its channels begin with."""
+        """The key prefix of its channels."""
         return f"{CHANNELS}{quoted(self.ns)}/"
 
     @property
     def newest(self) -> str:
-        """Holds the id of the last checkpoint; each commit that changes a channel writes it."""
+        """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
         return f"{NEWEST}{quoted(self.ns)}"
 
     def channel(self, name: str) -> str:
-        """What the keys of a channel's pieces begin with, without the slash."""
+        """Return the key prefix of a channel's chunks, without the trailing slash."""
         return f"{self.channels}{quoted(name)}"
 
     def checkpoint(self, checkpoint_id: str) -> str:
-        """The key of a checkpoint."""
+        """Return the key of a checkpoint."""
         return f"{self.checkpoints}{quoted(checkpoint_id)}"
 
     def writes(self, checkpoint_id: str) -> str:
-        """What the keys of a checkpoint's pending writes begin with."""
+        """Return the key prefix of a checkpoint's pending writes."""
         return f"{WRITES}{quoted(self.ns)}/{quoted(checkpoint_id)}/"
 
     def transcript(self, transcript_id: str) -> str:
-        """The key of a transcript."""
+        """Return the key of a transcript."""
         return f"{TRANSCRIPTS}{quoted(self.ns)}/{quoted(transcript_id)}"
 
     def config(self, checkpoint_id: str) -> dict[str, Any]:
-        """The config of LangGraph that names a checkpoint here."""
+        """Return the LangGraph config for one of its checkpoints."""
         names = {"thread_id": self.thread, "checkpoint_ns": self.ns, "checkpoint_id": checkpoint_id}
         return {"configurable": names}
 
 
 def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
-    """The channels that LangGraph makes of an earlier checkpoint's value and the writes since."""
+    """Return the channels that LangGraph rebuilds from an earlier value and the writes since."""
     channels: Iterable[str] = metadata.get("counters_since_delta_snapshot", ())
     return channels
 
 
-def as_json(facts: Any) -> bytes:
-    """The facts as JSON; msgspec is quicker, but refuses subclasses of str."""
+def as_json(value: Any) -> bytes:
+    """Encode as JSON. msgspec is faster, but rejects subclasses of str."""
     try:
-        return msgspec.json.encode(facts)
+        return msgspec.json.encode(value)
     except (TypeError, ValueError):
-        return json.dumps(facts).encode()
+        return json.dumps(value).encode()
 
 
 class Serialized(NamedTuple):
@@ -145,30 +142,30 @@ class _PassThrough:
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """A serialized value for one key, and what else must be known of it, as JSON."""
+    """A serialized value with its key and a JSON header."""
 
     key: str
-    about: dict[str, Any]
+    header: dict[str, Any]
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """Serializes values as a serializer of LangGraph does, and metadata as JSON if it can."""
+    """Serializes values with a LangGraph serializer, and metadata as JSON where possible."""
 
     serde: Any
 
-    def pack(self, key: str, value: Any, **about: Any) -> Packed:
-        """The value for a key, with what else must be known of it."""
+    def pack(self, key: str, value: Any, **header: Any) -> Packed:
+        """Serialize a value, with extra header fields."""
         kind, data = self.serde.dumps_typed(value)
-        return Packed(key, {"kind": kind, **about}, data)
+        return Packed(key, {"kind": kind, **header}, data)
 
     def unpack(self, packed: Packed) -> Any:
-        """The value."""
-        return self.loads(packed.about["kind"], packed.data)
+        """Reverse `pack`."""
+        return self.loads(packed.header["kind"], packed.data)
 
     def loads(self, kind: str, data: bytes) -> Any:
-        """Deserializes a stored value."""
+        """Deserialize a stored value."""
         if kind == _PLAIN_JSON:
             return json.loads(data)
         if kind == _SERIALIZED_LIST:
@@ -176,7 +173,7 @@ class Codec:
         return self.serde.loads_typed((kind, data))
 
     def plain(self, metadata: Any) -> dict[str, Any]:
-        """Metadata as JSON, for people and filters; what JSON cannot hold is serialized."""
+        """Encode metadata as readable JSON, or with the serializer if JSON would change it."""
         with suppress(TypeError, ValueError, OverflowError, RecursionError):
             if msgspec.json.decode(as_json(metadata)) == metadata:
                 return dict(metadata)
@@ -184,7 +181,7 @@ class Codec:
         return {"serialized": [kind, base64.b64encode(data).decode()]}
 
     def metadata(self, plain: dict[str, Any]) -> Any:
-        """The metadata that `plain` made so."""
+        """Reverse `plain`."""
         if plain.keys() != {"serialized"}:
             return plain
         kind, data = plain["serialized"]
@@ -201,48 +198,47 @@ class RawCodec(Codec):
         return Serialized(kind, data)
 
 
-def write_first(begin: Callable[[], Any], thread: str, parts: dict[str, bytes]) -> Plan[Versions]:
-    """Commits what is too large for one transaction; returns the version of each key.
+async def write_parts(
+    begin: Callable[[], AsyncTransaction], thread: str, parts: dict[str, bytes]
+) -> Versions:
+    """Commit the parts that do not fit in the main transaction, and return their versions.
 
-    Nothing names these parts yet, so whoever finds them may delete them: the commit that names them
-    must require these versions.
+    Nothing references them yet, so another writer may delete them as orphans. The main transaction
+    must therefore require these versions.
     """
     versions: Versions = {}
     for batch in batches(parts, lambda key: len(parts[key]), bytes_max=COMMIT_BYTES_MAX):
         tx = begin()
         for key in batch:
             tx.write(thread, key, parts[key])
-        yield tx.commit()
+        await tx.commit()
         versions |= zip(batch, tx.versions, strict=True)
     return versions
 
 
 def pack_records(values: Iterable[Packed], token: str) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """The records of values, and the parts of those that are too large to be written with them.
+    """Return the records of values, and separate parts for values that are too large to inline.
 
-    token: tells the parts from those of other attempts.
+    `token` distinguishes the parts from those of other attempts.
     """
     records: dict[str, bytes] = {}
     parts: dict[str, bytes] = {}
-    room = TOGETHER_BYTES_MAX
+    remaining_bytes = INLINE_BYTES_MAX
     for value in values:
-        about, data = value.about, value.data
-        if len(data) > room:
-            starts = range(0, len(data), PIECE_BYTES_MAX)
+        header, data = value.header, value.data
+        if len(data) > remaining_bytes:
+            starts = range(0, len(data), CHUNK_BYTES_MAX)
             for number, start in enumerate(starts):
                 key = f"{value.key}.{token}.{number:05}"
-                parts[key] = data[start : start + PIECE_BYTES_MAX]
-            about, data = about | {"parts": [token, len(starts)]}, b""
-        room -= len(data)
-        records[value.key] = as_json(about) + b"\n" + data
+                parts[key] = data[start : start + CHUNK_BYTES_MAX]
+            header, data = header | {"parts": [token, len(starts)]}, b""
+        remaining_bytes -= len(data)
+        records[value.key] = as_json(header) + b"\n" + data
     return records, parts
 
 
 def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list[str]]:
-    """The values whose records and parts are among the rows, and the keys of parts without one.
-
-    Those that were committed first come first.
-    """
+    """Reassemble values from rows, in commit order. Also return the keys of orphaned parts."""
     records, parts = [], dict[str, bytes]()
     for row in sorted(rows, key=lambda row: row.commit_ts):
         if "." in row.key.rpartition("/")[2]:
@@ -251,13 +247,13 @@ def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list
             records.append(row)
     packed = []
     for row in records:
-        header, _, data = row.value.partition(b"\n")
-        about = json.loads(header)
-        if "parts" in about:
-            token, count = about["parts"]
+        header_json, _, data = row.value.partition(b"\n")
+        header = json.loads(header_json)
+        if "parts" in header:
+            token, count = header["parts"]
             keys = [f"{row.key}.{token}.{number:05}" for number in range(count)]
             if any(key not in parts for key in keys):
-                raise LostValueError(f"thread {thread}: parts of {row.key} are no longer kept")
+                raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
             data = b"".join(parts.pop(key) for key in keys)
-        packed.append(Packed(row.key, about, data))
+        packed.append(Packed(row.key, header, data))
     return packed, list(parts)

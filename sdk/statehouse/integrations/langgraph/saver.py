@@ -1,27 +1,41 @@
-"""Keeps the checkpoints of LangGraph's threads, so that they survive crashes and can be explained.
+"""The LangGraph checkpointer.
 
-A thread is the agent with its id. A checkpoint is one commit: it writes the checkpoint's record and
-the channels that changed. Its values are those the channels had at that commit, so an old one is
-read at its commit_ts, and nothing is stored twice.
+Each thread is stored in the agent with the same id. A checkpoint is one commit, which writes the
+checkpoint's record and the channels that changed. An old checkpoint's values are read as of its
+commit_ts, so nothing is stored twice.
 """
 
 from __future__ import annotations
 
 import copy
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from os import PathLike
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
     BaseCheckpointSaver,
+    CheckpointTuple,
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
 from langgraph.checkpoint.base import id as ids
 
-from statehouse import AgentNotFoundError, ConflictError, Get, InvalidRequestError, Scan
-from statehouse.integrations.clients import Clients, Connected, KeptHead
+from statehouse import (
+    AgentNotFoundError,
+    AsyncClaim,
+    AsyncStatehouse,
+    AsyncTransaction,
+    Claim,
+    ConflictError,
+    Get,
+    InvalidRequestError,
+    Scan,
+)
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
+from statehouse.integrations.errors import LostValueError
 from statehouse.integrations.langgraph import deleting, transcripts, writing
 from statehouse.integrations.langgraph.reading import (
     checkpoint_of,
@@ -35,46 +49,40 @@ from statehouse.integrations.langgraph.reading import (
 from statehouse.integrations.langgraph.records import (
     CHECKPOINTS,
     Codec,
-    LostValueError,
-    Place,
+    GraphKeys,
     delta_channels,
     quoted,
 )
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
-from statehouse.integrations.langgraph.writing import Written
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
-    from os import PathLike
-
-    from langgraph.checkpoint.base import CheckpointTuple
-
-    from statehouse import AsyncClaim, Claim
-    from statehouse.integrations.clients import Plan
+from statehouse.integrations.langgraph.writing import GraphState
 
 Config = dict[str, Any]
 
-PLACES_MAX: Final = 10_000
+CACHED_GRAPHS_MAX: Final = 10_000
 
 
-class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
-    """A checkpointer for `invoke` and `ainvoke` alike; make one and share it.
+class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
+    """A checkpointer for both `invoke` and `ainvoke`. Create one and share it.
 
-    Errors are those of `statehouse`, and `LostValueError` if a value was erased or trimmed.
-    ``with``, ``async with``, `close` or `aclose` closes its connections.
+    It implements `BaseCheckpointSaver`; see LangGraph's reference for those methods. They can raise
+    the client's errors, and `LostValueError` if a value was erased or trimmed.
 
     Args:
-        url: As for `Statehouse`.
-        serde: As for all savers of LangGraph.
-        head_file: Keeps the last commit there, and rejects a cluster rolled back to before it.
-        erase_on_delete: Makes `delete_thread`, `delete_for_runs` and `prune` erase what they
-            delete from history too. Erasing a thread also erases its copies.
-        **options: As for `Statehouse`.
+        client: A client or a URL. A client that you pass in is never closed.
+        serde: The serializer. Defaults to LangGraph's.
+        head_file: Save the latest commit in this file, and reject a cluster that was rolled back
+            to before it.
+        erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
+            history what they delete. Erasing a thread also erases its copies.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
+
+    Raises:
+        InvalidRequestError: `head_file` is corrupt, or options were combined with a client.
     """
 
     def __init__(
         self,
-        url: str | Sequence[str] | None = None,
+        client: ClientOrUrl = None,
         *,
         serde: Any = None,
         head_file: str | PathLike[str] | None = None,
@@ -83,187 +91,208 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
     ) -> None:
         super().__init__(serde=serde)
         self._erase_on_delete = erase_on_delete
-        self._kept = None if head_file is None else KeptHead(head_file)
-        self._clients = Clients(url, kept=self._kept, **options)
-        self._written: dict[Place, Written] = {}
-        self._held: Claim | AsyncClaim | None = None
+        self._head_file = None if head_file is None else HeadFile(head_file)
+        self._clients = Clients(client, head_file=self._head_file, **options)
+        self._states: dict[GraphKeys, GraphState] = {}
+        self._claim: Claim | AsyncClaim | None = None
         self._random = Random()
 
     @property
     def codec(self) -> Codec:
-        """Serializes as LangGraph last said: it replaces `serde` in copies of a saver."""
+        """The codec for the current `serde`, which LangGraph replaces in copies of a saver."""
         return Codec(self.serde)
 
-    # -- one writer -----------------------------------------------------------------------------
+    # -- Claims ---------------------------------------------------------------------------------
 
     @contextmanager
     def claim(self, thread_id: str, **options: Any) -> Iterator[Self]:
-        """A saver that alone writes the thread; all others get StaleOwnerError.
+        """Become the thread's only writer for the duration of a `with` block.
 
-        options: `ttl`, `wait_s` and `holder`, as `Statehouse.claim` takes them.
+        Args:
+            thread_id: The thread.
+            **options: `ttl`, `timeout` and `holder`; see `Statehouse.claim`.
+
+        Yields:
+            A saver that may write the thread. Other writers get `StaleOwnerError`.
+
+        Raises:
+            InvalidRequestError: The thread id is reserved for another integration.
         """
         self._clients.run(check_thread_id, str(thread_id))
-        with self._clients.blocking.claim(str(thread_id), **options) as held:
-            yield self._holding(held)
+        with self._clients.blocking.claim(str(thread_id), **options) as claim:
+            yield self._with_claim(claim)
 
     @asynccontextmanager
     async def aclaim(self, thread_id: str, **options: Any) -> AsyncIterator[Self]:
-        """As `claim`."""
-        await self._clients.arun(check_thread_id, str(thread_id))
-        async with self._clients.awaiting.claim(str(thread_id), **options) as held:
-            yield self._holding(held)
+        """The asyncio version of `claim`.
 
-    def _holding(self, held: Claim | AsyncClaim) -> Self:
+        Args:
+            thread_id: The thread.
+            **options: `ttl`, `timeout` and `holder`; see `AsyncStatehouse.claim`.
+
+        Yields:
+            A saver that may write the thread.
+        """
+        await check_thread_id(self._client, str(thread_id))
+        async with self._client.claim(str(thread_id), **options) as claim:
+            yield self._with_claim(claim)
+
+    def _with_claim(self, claim: Claim | AsyncClaim) -> Self:
         saver = copy.copy(self)
-        saver._held = held
+        saver._claim = claim
         return saver
 
-    def _begin(self, client: Any, thread: str, **about: Any) -> Any:
-        tx = client.begin_transaction(actor="langgraph", **about)
-        if self._held is not None and self._held.agent_id == thread:
-            tx.require(self._held)
+    def _begin(self, client: AsyncStatehouse, thread: str, **metadata: Any) -> AsyncTransaction:
+        tx = client.begin_transaction(actor="langgraph", **metadata)
+        if self._claim is not None and self._claim.agent_id == thread:
+            tx.require(self._claim)
         return tx
 
     # -- writing --------------------------------------------------------------------------------
 
-    def _put(
-        self, client: Any, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
-    ) -> Plan[Config]:
-        place = Place.of(config)
-        yield from check_thread_id(client, place.thread)
-        about = get_checkpoint_metadata(config, metadata)
+    async def _put(
+        self,
+        client: AsyncStatehouse,
+        config: Config,
+        checkpoint: Any,
+        metadata: Any,
+        new_versions: Any,
+    ) -> Config:
+        graph = GraphKeys.of(config)
+        await check_thread_id(client, graph.thread)
+        full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        new = writing.Checkpoint(checkpoint, about, parent_id, new_versions)
+        new = writing.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
 
-        def begin() -> Any:
-            reason = f"{about.get('source', '')} step {about.get('step', '')}"
-            run_id = str(about.get("run_id") or "")
-            return self._begin(client, place.thread, reason=reason, run_id=run_id)
+        def begin() -> AsyncTransaction:
+            reason = f"{full_metadata.get('source', '')} step {full_metadata.get('step', '')}"
+            run_id = str(full_metadata.get("run_id") or "")
+            return self._begin(client, graph.thread, reason=reason, run_id=run_id)
 
         while True:
-            # Only what follows on the newest checkpoint may leave out what did not change.
-            written = self._written.get(place)
-            if written is not None and written.checkpoint_id != parent_id:
-                written = None
+            # Only a child of the latest checkpoint may skip unchanged channels.
+            state = self._states.get(graph)
+            if state is not None and state.checkpoint_id != parent_id:
+                state = None
             try:
-                tx, written = yield from writing.put(client, self.codec, begin, place, written, new)
+                tx, state = await writing.put(client, self.codec, begin, graph, state, new)
                 break
             except ConflictError:
-                self._written.pop(place, None)
-        self._remember(place, written)
-        yield from self._keep_head(client, tx)
-        return place.config(checkpoint["id"])
+                self._states.pop(graph, None)
+        self._cache_state(graph, state)
+        await self._save_head(client, tx)
+        return graph.config(checkpoint["id"])
 
-    def _put_writes(
-        self, client: Any, config: Config, writes: Any, task_id: str, task_path: str
-    ) -> Plan[None]:
-        place = Place.of(config)
-        yield from check_thread_id(client, place.thread)
-        stem = f"{place.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
+    async def _put_writes(
+        self, client: AsyncStatehouse, config: Config, writes: Any, task_id: str, task_path: str
+    ) -> None:
+        graph = GraphKeys.of(config)
+        await check_thread_id(client, graph.thread)
+        prefix = f"{graph.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
 
-        def begin() -> Any:
-            return self._begin(client, place.thread, reason=f"writes of task {task_id}")
+        def begin() -> AsyncTransaction:
+            return self._begin(client, graph.thread, reason=f"writes of task {task_id}")
 
         numbered = [
             (WRITES_IDX_MAP.get(channel, idx), channel, value)
             for idx, (channel, value) in enumerate(writes)
         ]
-        tx = yield from writing.put_writes(
-            self.codec, begin, place.thread, stem, numbered, task_path
-        )
+        tx = await writing.put_writes(self.codec, begin, graph.thread, prefix, numbered, task_path)
         if tx is not None:
-            yield from self._keep_head(client, tx)
+            await self._save_head(client, tx)
 
-    def _keep_head(self, client: Any, tx: Any) -> Plan[None]:
-        if self._kept is not None:
-            self._kept.keep((yield client.head(tx.commit_ts)))
+    async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
+        if self._head_file is not None:
+            self._head_file.advance(await client.head(tx.commit_ts))
 
-    def _remember(self, place: Place, written: Written) -> None:
-        if len(self._written) >= PLACES_MAX:
-            self._written.clear()
-        self._written[place] = written
+    def _cache_state(self, graph: GraphKeys, state: GraphState) -> None:
+        if len(self._states) >= CACHED_GRAPHS_MAX:
+            self._states.clear()
+        self._states[graph] = state
 
     # -- reading --------------------------------------------------------------------------------
 
-    def _get_tuple(self, client: Any, config: Config) -> Plan[CheckpointTuple | None]:
-        place, checkpoint_id = Place.of(config), get_checkpoint_id(config)
+    async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
+        graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
         if checkpoint_id:
-            _count_on_from(checkpoint_id)
-            record = yield client.get_state(place.thread, place.checkpoint(checkpoint_id))
-            return (yield from load(client, self.codec, place, record)) if record.exists else None
-        records, newest, channels = yield client.read(
-            Scan(place.thread, place.checkpoints, limit=1, reverse=True),
-            Get(place.thread, place.newest),
-            Scan(place.thread, place.channels),
+            _advance_id_clock(checkpoint_id)
+            record = await client.get_state(graph.thread, graph.checkpoint(checkpoint_id))
+            return (await load(client, self.codec, graph, record)) if record.exists else None
+        records, newest, channels = await client.read(
+            Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
+            Get(graph.thread, graph.newest),
+            Scan(graph.thread, graph.channels),
         )
         if newest.exists and (not records or newest.value > records[0].value["id"]):
             raise LostValueError(
-                f"thread {place.thread}: its newest checkpoint, {newest.value}, is no longer kept;"
-                " continue from another checkpoint, or delete the thread"
+                f"thread {graph.thread}: its latest checkpoint, {newest.value}, was erased or"
+                " trimmed; continue from another checkpoint, or delete the thread"
             )
         if not records:
             return None
-        _count_on_from(records[0].value["id"])
-        if newest.commit_ts != records[0].commit_ts:  # an older one, as those after it were deleted
-            return (yield from load(client, self.codec, place, records[0]))
-        rows = yield client.scan_prefix(place.thread, place.writes(newest.value))
-        writes, unnamed = ordered_writes(self.codec, place, rows)
-        values = read_channels(self.codec, place, records[0], channels)
+        _advance_id_clock(records[0].value["id"])
+        if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
+            return await load(client, self.codec, graph, records[0])
+        rows = await client.scan_prefix(graph.thread, graph.writes(newest.value))
+        writes, orphaned = ordered_writes(self.codec, graph, rows)
+        values = read_channels(self.codec, graph, records[0], channels)
         versions = records[0].value["channel_versions"]
-        held = {name: (versions.get(name), value) for name, (value, _) in values.items()}
-        checkpoint = checkpoint_of(self.codec, place, records[0], values, writes)
-        named = writing.keys_of(place, held)
+        current = {name: (versions.get(name), value) for name, (value, _) in values.items()}
+        checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
+        referenced = writing.keys_of(graph, current)
         deltas = set(delta_channels(checkpoint.metadata)).difference(values)
-        kept = tuple(f"{place.channel(name)}/" for name in deltas)
-        keys = [row.key for row in channels if not row.key.startswith(kept)]
-        unnamed += [key for key in keys if key not in named]
-        written = Written(newest.value, newest.version, held, tuple(unnamed), newest.served_at)
-        self._remember(place, written)
+        delta_prefixes = tuple(f"{graph.channel(name)}/" for name in deltas)
+        keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
+        orphaned += [key for key in keys if key not in referenced]
+        state = GraphState(newest.value, newest.version, current, tuple(orphaned), newest.served_at)
+        self._cache_state(graph, state)
         return checkpoint
 
     # -- deleting and copying -------------------------------------------------------------------
 
-    def _delete_thread(self, client: Any, thread_id: str) -> Plan[None]:
+    async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
         thread = str(thread_id)
-        yield from check_thread_id(client, thread)
-        # Removing the agent would end this saver's own claim.
-        is_held = self._held is not None and self._held.agent_id == thread
+        await check_thread_id(client, thread)
+        # Removing the agent would release this saver's own claim.
+        is_held = self._claim is not None and self._claim.agent_id == thread
         delete = deleting.delete_thread_keys if is_held else deleting.delete_thread
         # Unlike an erasure, the deletion is rejected while another client holds a claim.
-        yield from delete(client, self._begin, thread)
+        await delete(client, self._begin, thread)
         if self._erase_on_delete:
-            yield from deleting.erase_thread(client, thread)
+            await deleting.erase_thread(client, thread)
 
-    def _delete_for_runs(self, client: Any, run_ids: Sequence[str]) -> Plan[None]:
+    async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
         erase = self._erase_on_delete
-        yield from deleting.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
+        await deleting.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
-    def _copy_thread(self, client: Any, source_id: str, target_id: str) -> Plan[None]:
+    async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
         source, target = str(source_id), str(target_id)
         for thread in (source, target):
-            yield from check_thread_id(client, thread)
-        if (yield client.list_keys(source, prefix=CHECKPOINTS, limit=1)):
+            await check_thread_id(client, thread)
+        if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
             with suppress(AgentNotFoundError):  # It was deleted meanwhile.
-                yield client.fork(source, target, actor="langgraph")
+                await client.fork(source, target, actor="langgraph")
 
-    def _prune(self, client: Any, thread_ids: Sequence[str], strategy: str) -> Plan[None]:
+    async def _prune(
+        self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
+    ) -> None:
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
         for thread_id in map(str, thread_ids):
             if strategy == "delete":
-                yield from self._delete_thread(client, thread_id)
+                await self._delete_thread(client, thread_id)
             else:
-                yield from check_thread_id(client, thread_id)
+                await check_thread_id(client, thread_id)
                 erase = self._erase_on_delete
-                yield from deleting.prune(client, self.codec, self._begin, thread_id, erase)
+                await deleting.prune(client, self.codec, self._begin, thread_id, erase)
 
-    # -- the names that LangGraph calls ---------------------------------------------------------
+    # -- BaseCheckpointSaver interface ----------------------------------------------------------
 
     def get_tuple(self, config: Config) -> CheckpointTuple | None:
         return self._clients.run(self._get_tuple, config)
 
     async def aget_tuple(self, config: Config) -> CheckpointTuple | None:
-        return await self._clients.arun(self._get_tuple, config)
+        return await self._get_tuple(self._client, config)
 
     def list(
         self,
@@ -273,9 +302,9 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         before: Config | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
-        found = self._clients.run(find, self.codec, config, filter, before, limit)
-        while found:
-            checkpoints, found = self._clients.run(load_first, self.codec, found)
+        matches = self._clients.run(find, self.codec, config, filter, before, limit)
+        while matches:
+            checkpoints, matches = self._clients.run(load_first, self.codec, matches)
             yield from checkpoints
 
     async def alist(
@@ -286,9 +315,9 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
         before: Config | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
-        found = await self._clients.arun(find, self.codec, config, filter, before, limit)
-        while found:
-            checkpoints, found = await self._clients.arun(load_first, self.codec, found)
+        matches = await find(self._client, self.codec, config, filter, before, limit)
+        while matches:
+            checkpoints, matches = await load_first(self._client, self.codec, matches)
             for checkpoint in checkpoints:
                 yield checkpoint
 
@@ -298,7 +327,7 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
     async def aput(
         self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
     ) -> Config:
-        return await self._clients.arun(self._put, config, checkpoint, metadata, new_versions)
+        return await self._put(self._client, config, checkpoint, metadata, new_versions)
 
     def put_writes(self, config: Config, writes: Any, task_id: str, task_path: str = "") -> None:
         self._clients.run(self._put_writes, config, writes, task_id, task_path)
@@ -306,56 +335,56 @@ class StatehouseSaver(Connected, BaseCheckpointSaver[str]):
     async def aput_writes(
         self, config: Config, writes: Any, task_id: str, task_path: str = ""
     ) -> None:
-        await self._clients.arun(self._put_writes, config, writes, task_id, task_path)
+        await self._put_writes(self._client, config, writes, task_id, task_path)
 
     def delete_thread(self, thread_id: str) -> None:
         self._clients.run(self._delete_thread, thread_id)
 
     async def adelete_thread(self, thread_id: str) -> None:
-        await self._clients.arun(self._delete_thread, thread_id)
+        await self._delete_thread(self._client, thread_id)
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         self._clients.run(self._delete_for_runs, run_ids)
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
-        await self._clients.arun(self._delete_for_runs, run_ids)
+        await self._delete_for_runs(self._client, run_ids)
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         self._clients.run(self._copy_thread, source_thread_id, target_thread_id)
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        await self._clients.arun(self._copy_thread, source_thread_id, target_thread_id)
+        await self._copy_thread(self._client, source_thread_id, target_thread_id)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         self._clients.run(self._prune, thread_ids, strategy)
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        await self._clients.arun(self._prune, thread_ids, strategy)
+        await self._prune(self._client, thread_ids, strategy)
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
-        return self._clients.run(transcripts.read, self.codec, Place.of(config), ref)
+        return self._clients.run(transcripts.read, self.codec, GraphKeys.of(config), ref)
 
     async def aget_transcript(self, *, config: Config, ref: Any) -> Any:
-        return await self._clients.arun(transcripts.read, self.codec, Place.of(config), ref)
+        return await transcripts.read(self._client, self.codec, GraphKeys.of(config), ref)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
         return self._clients.run(delta_history, self.codec, config, channels)
 
     async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
-        return await self._clients.arun(delta_history, self.codec, config, channels)
+        return await delta_history(self._client, self.codec, config, channels)
 
     def get_next_version(self, current: Any, channel: None) -> str:
-        # A branch numbers its versions as another one does: the end tells them apart.
+        # Branches reuse version numbers; the random suffix distinguishes them.
         number = 0 if current is None else int(str(current).partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"
 
 
-def _count_on_from(checkpoint_id: str) -> None:
-    """Lets this process make later ids than this one, though its clock may be behind.
+def _advance_id_clock(checkpoint_id: str) -> None:
+    """Make this process generate ids above this one, even if its clock is behind.
 
-    For LangGraph the newest checkpoint is the one with the highest id, and ids begin with the time.
+    LangGraph treats the highest id as the latest checkpoint, and ids start with a timestamp.
     """
     with suppress(ValueError):
-        known = ids.UUID(checkpoint_id)
-        if known.version == 6:
-            ids._last_v6_timestamp = max(known.time, ids._last_v6_timestamp or 0)
+        parsed = ids.UUID(checkpoint_id)
+        if parsed.version == 6:
+            ids._last_v6_timestamp = max(parsed.time, ids._last_v6_timestamp or 0)

@@ -1,14 +1,15 @@
-"""Keeps what LangGraph's agents remember from one thread to the next.
+"""The LangGraph store: long-term memory that threads share.
 
-All items whose namespaces begin with the same word are one agent, ``store/<word>``: what is known
-of one user can be replayed, forked or erased at once.
+Items whose namespaces have the same first element are stored in one agent, `store/<element>`, so
+that one user's data can be replayed, forked or erased as a unit.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from langgraph.store.base import (
@@ -22,41 +23,35 @@ from langgraph.store.base import (
 )
 from langgraph.store.memory import _compare_values, _does_match
 
-from statehouse import ConflictError, Get, Scan
+from statehouse import AsyncStatehouse, ConflictError, Get, Scan, StateResult
 from statehouse.integrations.batching import OPERATIONS_MAX, batches
-from statehouse.integrations.clients import Clients, Connected
+from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import erase_values
 from statehouse.integrations.langgraph.records import as_json
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from statehouse import StateResult
-    from statehouse.integrations.clients import Plan
-
-    Names = tuple[str, ...]
-    Row = tuple[str, Any]
-    """An agent, and a record of it."""
+Names = tuple[str, ...]
+Row = tuple[str, Any]
+"""An agent id and one of its records."""
 
 AGENTS: Final = "store/"
 
 
-class StatehouseStore(Connected, BaseStore):
-    """A store for `put`, `search` and so on, and for `aput` and `asearch` alike.
+class StatehouseStore(ClientOwner, BaseStore):
+    """A LangGraph `BaseStore`. Supports sync and async calls.
 
-    Filters work as in the official stores; a `query` does not rank, as there is no semantic index.
-    ``with``, ``async with``, `close` or `aclose` closes its connections.
+    Filters work as in the official stores. There is no semantic index, so `query` does not rank
+    results. Every method can raise the client's errors.
 
     Args:
-        url: As for `Statehouse`.
-        ttl_config: As for the official stores.
-        erase_on_delete: Makes `delete` erase all values that the item ever had.
-        **options: As for `Statehouse`.
+        client: A client or a URL. A client that you pass in is never closed.
+        ttl_config: LangGraph's `TTLConfig`. Its durations are in minutes, as in all its stores.
+        erase_on_delete: Whether `delete` also erases all past values of the item from history.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
     def __init__(
         self,
-        url: str | Sequence[str] | None = None,
+        client: ClientOrUrl = None,
         *,
         ttl_config: Any = None,
         erase_on_delete: bool = False,
@@ -64,7 +59,7 @@ class StatehouseStore(Connected, BaseStore):
     ) -> None:
         self._erase_on_delete = erase_on_delete
         self.ttl_config = ttl_config
-        self._clients = Clients(url, **options)
+        self._clients = Clients(client, **options)
 
     @property
     def supports_ttl(self) -> bool:
@@ -74,26 +69,26 @@ class StatehouseStore(Connected, BaseStore):
         return self._clients.run(self._batch, list(ops))
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
-        return await self._clients.arun(self._batch, list(ops))
+        return await self._batch(self._client, list(ops))
 
-    def _batch(self, client: Any, ops: list[Any]) -> Plan[list[Any]]:
-        """Reads what all operations need, then commits the writes; many take several calls."""
+    async def _batch(self, client: AsyncStatehouse, ops: list[Any]) -> list[Any]:
+        """Do the reads of all operations, then commit the writes. Large batches are split."""
         agents: list[str] = []
-        if any(isinstance(op, ListNamespacesOp) or _is_everywhere(op) for op in ops):
-            agents = yield client.list_agents(prefix=AGENTS, live=True)
+        if any(isinstance(op, ListNamespacesOp) or _is_global_search(op) for op in ops):
+            agents = await client.list_agents(prefix=AGENTS, live=True)
         queries = [_queries(op, agents) for op in ops]
-        every, found = list(chain.from_iterable(queries)), []
-        for start in range(0, len(every), OPERATIONS_MAX):
-            found += yield client.read(*every[start : start + OPERATIONS_MAX])
-        answers = iter(found)
+        all_queries, matches = list(chain.from_iterable(queries)), []
+        for start in range(0, len(all_queries), OPERATIONS_MAX):
+            matches += await client.read(*all_queries[start : start + OPERATIONS_MAX])
+        responses = iter(matches)
         results: list[Any] = []
         puts: dict[tuple[str, str], tuple[PutOp, StateResult]] = {}
-        kept: list[Row] = []
-        for op, asked in zip(ops, queries, strict=True):
-            rows = _rows(asked, islice(answers, len(asked)))
+        to_refresh: list[Row] = []
+        for op, op_queries in zip(ops, queries, strict=True):
+            rows = _rows(op_queries, islice(responses, len(op_queries)))
             result = None
             if isinstance(op, PutOp):
-                puts[item_place(op.namespace, op.key)] = op, rows[0][1]
+                puts[item_address(op.namespace, op.key)] = op, rows[0][1]
             elif isinstance(op, GetOp):
                 rows = [row for row in rows if row[1].exists]
                 result = _item(Item, *rows[0]) if rows else None
@@ -101,29 +96,32 @@ class StatehouseStore(Connected, BaseStore):
                 rows = _search(op, rows)
                 result = [_item(SearchItem, *row) for row in rows]
             else:
-                result = yield from _namespaces(client, op, agents)
+                result = await _namespaces(client, op, agents)
             results.append(result)
             if getattr(op, "refresh_ttl", False):
-                kept += rows
+                to_refresh += rows
         if self.ttl_config and self.ttl_config.get("refresh_on_read"):
-            yield from _refresh(client, kept)
+            await _refresh(client, to_refresh)
         if self._erase_on_delete:
-            yield from _erase_deleted(client, ops)
-            puts = {place: put for place, put in puts.items() if put[0].value is not None}
-        yield from _write(client, puts)
+            await _erase_deleted(client, ops)
+            puts = {address: put for address, put in puts.items() if put[0].value is not None}
+        await _write(client, puts)
         return results
 
 
-# -- places ---------------------------------------------------------------------------------------
+# -- key layout -----------------------------------------------------------------------------------
 
 
-def _folder(names: Names) -> str:
+def _namespace_prefix(names: Names) -> str:
     return "".join(f"{quote(name, safe=' ~|@')}/" for name in names)
 
 
-def item_place(namespace: Names, key: str) -> tuple[str, str]:
-    """The agent and the key of an item; no folder begins with a colon."""
-    return f"{AGENTS}{namespace[0]}", f"{_folder(namespace[1:])}:{quote(key, safe=' ~|@')}"
+def item_address(namespace: Names, key: str) -> tuple[str, str]:
+    """Return an item's agent id and key. The colon separates the namespace from the item's name."""
+    return (
+        f"{AGENTS}{namespace[0]}",
+        f"{_namespace_prefix(namespace[1:])}:{quote(key, safe=' ~|@')}",
+    )
 
 
 def _is_item(key: str) -> bool:
@@ -132,41 +130,41 @@ def _is_item(key: str) -> bool:
 
 
 def _names(agent: str, key: str) -> tuple[Names, str]:
-    """The namespace and the key of the item that has this place."""
-    folder, _, name = key.rpartition(":")
-    return (agent.removeprefix(AGENTS), *map(unquote, folder.split("/")[:-1])), unquote(name)
+    """Reverse `item_address`."""
+    prefix, _, name = key.rpartition(":")
+    return (agent.removeprefix(AGENTS), *map(unquote, prefix.split("/")[:-1])), unquote(name)
 
 
 # -- reading --------------------------------------------------------------------------------------
 
 
-def _is_everywhere(op: Any) -> bool:
+def _is_global_search(op: Any) -> bool:
     return isinstance(op, SearchOp) and not op.namespace_prefix
 
 
 def _queries(op: Any, agents: list[str]) -> list[Get | Scan]:
-    """What an operation needs to read."""
+    """Return the reads that an operation needs."""
     if isinstance(op, GetOp | PutOp):
-        return [Get(*item_place(op.namespace, op.key))]
-    if _is_everywhere(op):
+        return [Get(*item_address(op.namespace, op.key))]
+    if _is_global_search(op):
         return [Scan(agent) for agent in agents]
     if isinstance(op, SearchOp):
         first, *others = op.namespace_prefix
-        return [Scan(f"{AGENTS}{first}", _folder(tuple(others)))]
+        return [Scan(f"{AGENTS}{first}", _namespace_prefix(tuple(others)))]
     return []
 
 
-def _rows(queries: list[Get | Scan], answers: Iterable[Any]) -> list[Row]:
+def _rows(queries: list[Get | Scan], responses: Iterable[Any]) -> list[Row]:
     rows: list[Row] = []
-    for query, answer in zip(queries, answers, strict=True):
-        records = answer if isinstance(query, Scan) else [answer]
+    for query, response in zip(queries, responses, strict=True):
+        records = response if isinstance(query, Scan) else [response]
         rows += [(query.agent_id, record) for record in records if _is_item(record.key)]
     return rows
 
 
 def _search(op: Any, rows: list[Row]) -> list[Row]:
-    """The rows that match, the last written first."""
-    found = [
+    """Return the matching rows, most recently updated first."""
+    matches = [
         row
         for row in rows
         if all(
@@ -174,22 +172,22 @@ def _search(op: Any, rows: list[Row]) -> list[Row]:
             for name, wanted in (op.filter or {}).items()
         )
     ]
-    found.sort(key=lambda row: _times(row[1])[1], reverse=True)
-    return found[op.offset : op.offset + op.limit]
+    matches.sort(key=lambda row: _times(row[1])[1], reverse=True)
+    return matches[op.offset : op.offset + op.limit]
 
 
-def _namespaces(client: Any, op: Any, agents: list[str]) -> Plan[list[Names]]:
-    found: set[Names] = set()
+async def _namespaces(client: AsyncStatehouse, op: Any, agents: list[str]) -> list[Names]:
+    matches: set[Names] = set()
     for agent in agents:
-        for key in filter(_is_item, (yield client.list_keys(agent))):
+        for key in filter(_is_item, (await client.list_keys(agent))):
             namespace, _ = _names(agent, key)
             if all(_does_match(condition, namespace) for condition in op.match_conditions or ()):
-                found.add(namespace[: op.max_depth])
-    return sorted(found)[op.offset : op.offset + op.limit]
+                matches.add(namespace[: op.max_depth])
+    return sorted(matches)[op.offset : op.offset + op.limit]
 
 
 def _times(record: Any) -> tuple[datetime, datetime]:
-    """When an item was created and updated; unless it says so, that was its commit."""
+    """Return when an item was created and updated. Both default to its commit time."""
     created, updated = (record.value.get(name) for name in ("created_at", "updated_at"))
     return (
         datetime.fromisoformat(created) if created else record.committed_at,
@@ -212,54 +210,58 @@ def _item(kind: Any, agent: str, record: Any) -> Any:
 # -- writing --------------------------------------------------------------------------------------
 
 
-def _write(client: Any, puts: dict[tuple[str, str], tuple[Any, StateResult]]) -> Plan[None]:
+async def _write(
+    client: AsyncStatehouse, puts: dict[tuple[str, str], tuple[Any, StateResult]]
+) -> None:
     changes = [
-        (place, op, old) for place, (op, old) in puts.items() if op.value is not None or old.exists
+        (address, op, old)
+        for address, (op, old) in puts.items()
+        if op.value is not None or old.exists
     ]
     for batch in batches(changes, lambda change: _size_bytes(change[1].value)):
         tx = client.begin_transaction(actor="langgraph", reason="store")
-        for place, op, old in batch:
+        for address, op, old in batch:
             if op.value is None:
-                tx.delete(*place)
+                tx.delete(*address)
                 continue
             record: dict[str, Any] = {"value": dict(op.value)}
             if old.exists:
                 record["created_at"] = _times(old)[0].isoformat()
             if op.ttl is not None:
                 record["ttl_minutes"] = op.ttl
-            tx.write(*place, record, ttl=_lifetime(op.ttl))
-        yield tx.commit()
+            tx.write(*address, record, ttl=_ttl(op.ttl))
+        await tx.commit()
 
 
-def _erase_deleted(client: Any, ops: Iterable[Any]) -> Plan[None]:
-    """Erases the items that are deleted, even if they are gone already or are put again."""
+async def _erase_deleted(client: AsyncStatehouse, ops: Iterable[Any]) -> None:
+    """Erase deleted items, even if they no longer exist or the batch writes them again."""
     for op in ops:
         if isinstance(op, PutOp) and op.value is None:
-            agent, key = item_place(op.namespace, op.key)
-            yield from erase_values(client, agent, keys=[key], actor="langgraph", reason="store")
+            agent, key = item_address(op.namespace, op.key)
+            await erase_values(client, agent, keys=[key], actor="langgraph", reason="store")
 
 
-def _refresh(client: Any, rows: Iterable[Row]) -> Plan[None]:
-    """Lets items that were read live as long again, unless somebody has written them since."""
-    living = {
+async def _refresh(client: AsyncStatehouse, rows: Iterable[Row]) -> None:
+    """Restart the TTL of items that were read, unless they have been written since."""
+    expiring = {
         (agent, record.key): record
         for agent, record in rows
         if record.exists and "ttl_minutes" in record.value
     }
-    for batch in batches(living.items(), lambda item: _size_bytes(item[1].value)):
-        yield from _refresh_some(client, dict(batch))
+    for batch in batches(expiring.items(), lambda item: _size_bytes(item[1].value)):
+        await _refresh_batch(client, dict(batch))
 
 
-def _refresh_some(client: Any, items: dict[tuple[str, str], Any]) -> Plan[None]:
+async def _refresh_batch(client: AsyncStatehouse, items: dict[tuple[str, str], Any]) -> None:
     while items:
         tx = client.begin_transaction(actor="langgraph", reason="read")
-        for place, record in items.items():
-            created_at, updated_at = (moment.isoformat() for moment in _times(record))
+        for address, record in items.items():
+            created_at, updated_at = (timestamp.isoformat() for timestamp in _times(record))
             value = record.value | {"created_at": created_at, "updated_at": updated_at}
             ttl_minutes = value["ttl_minutes"]
-            tx.write(*place, value, ttl=_lifetime(ttl_minutes), if_version=record.version)
+            tx.write(*address, value, ttl=_ttl(ttl_minutes), if_version=record.version)
         try:
-            yield tx.commit()
+            await tx.commit()
             return
         except ConflictError as error:
             for conflict in error.conflicts:
@@ -270,8 +272,8 @@ def _size_bytes(value: Any) -> int:
     try:
         return len(as_json(value))
     except (TypeError, ValueError, RecursionError):
-        return 0  # it is refused when it is written
+        return 0  # The write will reject it.
 
 
-def _lifetime(ttl_minutes: float | None) -> timedelta | None:
+def _ttl(ttl_minutes: float | None) -> timedelta | None:
     return None if ttl_minutes is None else timedelta(minutes=ttl_minutes)

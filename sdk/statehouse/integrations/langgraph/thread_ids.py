@@ -1,23 +1,20 @@
-"""Keeps threads out of the agents of other integrations: thread ids often come from requests."""
+"""Rejects thread ids that name another integration's agent: ids often come from user requests."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
-from statehouse import InvalidRequestError
-from statehouse.integrations.langgraph.records import Place
-
-if TYPE_CHECKING:
-    from statehouse.integrations.clients import Plan
+from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse.integrations.langgraph.records import GraphKeys
 
 RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "langchain/", "openai-agents/", "store/")
 
 
-def check_thread_id(client: Any, thread: str) -> Plan[None]:
-    """Rejects a reserved id, unless an earlier release already created a thread with it."""
+async def check_thread_id(client: AsyncStatehouse, thread: str) -> None:
+    """Reject a reserved id, unless an earlier release already created a thread with it."""
     if not thread.startswith(RESERVED_PREFIXES):
         return
-    if not (yield client.get_state(thread, Place(thread, "").newest)).exists:
+    if not (await client.get_state(thread, GraphKeys(thread, "").newest)).exists:
         raise InvalidRequestError(
             f"{thread!r} is not a valid thread id: names that begin with"
             f" {thread.partition('/')[0]}/ belong to another integration. Nothing was written;"

@@ -1,13 +1,14 @@
-"""Keeps lists of messages as logs: each message is stored once, and checkpoints point into them.
+"""Stores message lists as logs: each message is stored once, and checkpoints point into them.
 
-The record of a transcript says how many entries it has and where it forked from another one. Behind
-it lie the entries, those of one put together, by the number of the first.
+A transcript's record has its length and its fork point. The entries follow it in key order, with
+one key per checkpoint, named by the sequence number of the first entry.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from langgraph.checkpoint.base import TranscriptConflictError
 from langgraph.checkpoint.serde.types import (
@@ -17,22 +18,16 @@ from langgraph.checkpoint.serde.types import (
     _TranscriptWrite,
 )
 
-from statehouse import Get, Scan
-from statehouse.integrations.langgraph.chunks import told_keys
+from statehouse import AsyncStatehouse, Get, Scan, StateResult
+from statehouse.integrations.errors import LostValueError
+from statehouse.integrations.langgraph.chunks import chunk_keys
 from statehouse.integrations.langgraph.reading import read_channels
-from statehouse.integrations.langgraph.records import LostValueError, unpack_records
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from statehouse import StateResult
-    from statehouse.integrations.clients import Plan
-    from statehouse.integrations.langgraph.records import Codec, Packed, Place
+from statehouse.integrations.langgraph.records import Codec, GraphKeys, Packed, unpack_records
 
 
 @dataclass(frozen=True, slots=True)
-class Growth:
-    """What one put writes to a transcript, unless its record has another version by then."""
+class Append:
+    """What a checkpoint appends to a transcript, if its record still has this version."""
 
     key: str
     version: int
@@ -40,13 +35,19 @@ class Growth:
     entries: Packed | None
 
 
-def prepare(
-    client: Any, codec: Codec, place: Place, parent_id: str | None, checkpoint: Any, changed: Any
-) -> Plan[tuple[dict[str, Any], list[Growth]]]:
-    """The values to store, with pointers in place of transcripts, and how these grow.
+async def prepare(
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    parent_id: str | None,
+    checkpoint: Any,
+    changed: Any,
+) -> tuple[dict[str, Any], list[Append]]:
+    """Return the values to store, with pointers in place of transcripts, and the appends.
 
-    changed: the channels with a new version. Raises ValueError for what does not continue the
-    parent's transcripts, TranscriptConflictError if another branch has put other entries there.
+    Raises:
+        ValueError: A write does not continue the parent's transcript.
+        TranscriptConflictError: Another branch wrote different entries at that position.
     """
     values = checkpoint["channel_values"]
     writes = {
@@ -56,77 +57,77 @@ def prepare(
     }
     if not writes:
         return values, []
-    refs = {name: _TranscriptRef(one.transcript_id, one.head) for name, one in writes.items()}
-    ids = {one.transcript_id for one in writes.values()}
+    refs = {name: _TranscriptRef(write.transcript_id, write.head) for name, write in writes.items()}
+    ids = {write.transcript_id for write in writes.values()}
     if len(ids) < len(writes):
         raise ValueError("two channels write the same transcript")
-    ids |= {one.parent_transcript_id for one in writes.values()} - {None}
-    keys = {transcript_id: place.transcript(transcript_id) for transcript_id in ids}
-    this, parent = place.checkpoint(checkpoint["id"]), place.checkpoint(parent_id or "-")
-    records = yield client.get_many(place.thread, [*keys.values(), this, parent])
-    if records[this].exists:
-        yield from _check_repeated(client, codec, place, records[this], writes)
+    ids |= {write.parent_transcript_id for write in writes.values()} - {None}
+    keys = {transcript_id: graph.transcript(transcript_id) for transcript_id in ids}
+    own_key, parent = graph.checkpoint(checkpoint["id"]), graph.checkpoint(parent_id or "-")
+    records = await client.get_many(graph.thread, [*keys.values(), own_key, parent])
+    if records[own_key].exists:
+        await _check_repeated(client, codec, graph, records[own_key], writes)
         return values | refs, []
-    stored = yield from _refs(client, codec, place, records[parent], writes)
+    stored = await _refs(client, codec, graph, records[parent], writes)
     heads = {ref.transcript_id: ref.head for ref in stored.values()}
     logs = {transcript_id: records[key].value for transcript_id, key in keys.items()}
-    growths = []
+    appends = []
     for name, write in writes.items():
-        record = _grown(write, name in changed, logs, heads)
+        record = _record_after(write, name in changed, logs, heads)
         if record is not None:
             key = keys[write.transcript_id]
             entries = _pack(codec, key, write.entries)
-            growths.append(Growth(key, records[key].version, record, entries))
-    return values | refs, growths
+            appends.append(Append(key, records[key].version, record, entries))
+    return values | refs, appends
 
 
-def read(client: Any, codec: Codec, place: Place, ref: Any) -> Plan[Any]:
-    """The transcript up to a pointer, with the entries it has from those it forked from."""
+async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any) -> Any:
+    """Read a transcript up to a pointer, including the entries inherited through forks."""
     entries: list[Any] = []
     has_later, was_stored = None, False
     transcript_id, head = ref.transcript_id, ref.head
     while transcript_id is not None:
-        key = place.transcript(transcript_id)
-        log, rows = yield client.read(Get(place.thread, key), Scan(place.thread, f"{key}/"))
+        key = graph.transcript(transcript_id)
+        log, rows = await client.read(Get(graph.thread, key), Scan(graph.thread, f"{key}/"))
         record = log.value or {"fork": None, "last": 0}
         if has_later is None:
             has_later = record["last"] > ref.head
             was_stored = record["last"] >= ref.head if log.exists else log.version > 0
-        for packed in unpack_records(place.thread, rows)[0]:
+        for packed in unpack_records(graph.thread, rows)[0]:
             first = int(packed.key.rpartition("/")[2])
             if first <= head:
-                pairs = zip(packed.about["ids"], codec.unpack(packed), strict=True)
+                pairs = zip(packed.header["ids"], codec.unpack(packed), strict=True)
                 numbered = enumerate(pairs, first)
                 entries += [_TranscriptEntry(n, *pair) for n, pair in numbered if n <= head]
         fork = record["fork"]
         transcript_id, head = (fork[0], min(head, fork[1])) if fork else (None, 0)
     if len(entries) != ref.head:
         raise (LostValueError if was_stored else ValueError)(
-            f"transcript {ref.transcript_id} of thread {place.thread} has {len(entries)} entries up"
+            f"transcript {ref.transcript_id} of thread {graph.thread} has {len(entries)} entries up"
             f" to {ref.head}"
         )
-    return _Transcript(ref.transcript_id, sorted(entries, key=lambda one: one.seq), has_later)
+    return _Transcript(ref.transcript_id, sorted(entries, key=lambda entry: entry.seq), has_later)
 
 
 def pointers(values: Iterable[Any]) -> list[Any]:
-    """The channel values that point to transcripts."""
+    """Return the channel values that point to transcripts."""
     return [value for value in values if isinstance(value, _TranscriptRef)]
 
 
-def unreachable_entries(place: Place, refs: Iterable[Any], rows: Iterable[Any]) -> set[str]:
-    """The keys of entries, and of their parts, to which none of the pointers leads.
+def unreachable_entries(graph: GraphKeys, refs: Iterable[Any], rows: Iterable[Any]) -> set[str]:
+    """Return the keys of the entries, and of their parts, that no pointer reaches.
 
     Args:
         place: The graph that the pointers belong to.
         refs: The pointers of all its checkpoints.
         rows: Rows of the thread that include all its transcripts.
     """
-    values = {row.key: row.value for row in rows if row.key.startswith(place.transcript(""))}
+    values = {row.key: row.value for row in rows if row.key.startswith(graph.transcript(""))}
     heads: dict[str, int] = {}
     for ref in refs:
         pointer: tuple[str, int] | None = (ref.transcript_id, ref.head)
         while pointer is not None:
-            key, head = place.transcript(pointer[0]), pointer[1]
+            key, head = graph.transcript(pointer[0]), pointer[1]
             heads[key] = max(head, heads.get(key, 0))
             fork = values[key]["fork"] if key in values else None
             pointer = (fork[0], min(head, fork[1])) if fork else None
@@ -139,7 +140,7 @@ def unreachable_entries(place: Place, refs: Iterable[Any], rows: Iterable[Any]) 
 
 
 def _write_of(value: Any) -> Any:
-    """A pointer that is carried on is a write without entries."""
+    """Convert to a write. An unchanged pointer is a write without entries."""
     if isinstance(value, _TranscriptRef):
         return _TranscriptWrite(value.transcript_id, value.head, value.head)
     if any(not (isinstance(entry.message_id, str) and entry.message_id) for entry in value.entries):
@@ -147,10 +148,10 @@ def _write_of(value: Any) -> Any:
     return value
 
 
-def _grown(
+def _record_after(
     write: Any, is_changed: bool, logs: Mapping[str, Any], heads: Mapping[str, int]
 ) -> dict[str, Any] | None:
-    """The record of a transcript after a write; None if its channel only carries a pointer on."""
+    """Return a transcript's record after a write, or None if the channel is unchanged."""
     log, name = logs[write.transcript_id], f"transcript {write.transcript_id}"
     fork = [write.parent_transcript_id, write.fork_seq]
     if fork.count(None) == 1:
@@ -189,17 +190,21 @@ def _check_origin(
         )
 
 
-def _check_repeated(
-    client: Any, codec: Codec, place: Place, record: StateResult, writes: Mapping[str, Any]
-) -> Plan[None]:
-    """A checkpoint that is put again must say the same."""
-    refs = yield from _refs(client, codec, place, record, writes)
+async def _check_repeated(
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    record: StateResult,
+    writes: Mapping[str, Any],
+) -> None:
+    """Check that a checkpoint that is stored again has the same transcripts."""
+    refs = await _refs(client, codec, graph, record, writes)
     for name, write in writes.items():
         ref = _TranscriptRef(write.transcript_id, write.head)
         if refs.get(name) != ref:
             raise ValueError(f"the checkpoint was put before with another transcript in {name}")
         if write.entries:
-            transcript = yield from read(client, codec, place, ref)
+            transcript = await read(client, codec, graph, ref)
             stored = {entry.seq: entry.message_id for entry in transcript.entries}
             if any(stored.get(entry.seq) != entry.message_id for entry in write.entries):
                 raise TranscriptConflictError(
@@ -207,17 +212,17 @@ def _check_repeated(
                 )
 
 
-def _refs(
-    client: Any, codec: Codec, place: Place, record: Any, names: Mapping[str, Any]
-) -> Plan[dict[str, Any]]:
-    """The pointers to transcripts that the channels held at a checkpoint."""
+async def _refs(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, names: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Load the transcript pointers in a checkpoint's channels."""
     if not record.exists:
         return {}
-    told = record.value["values"]
-    there = [name for name in names if name in told]
-    keys = [key for name in there for key in told_keys(place.channel(name), told[name])]
-    rows = yield client.get_many(place.thread, keys, at=record.commit_ts)
-    channels = read_channels(codec, place, record, rows.values(), there)
+    descriptor = record.value["values"]
+    present = [name for name in names if name in descriptor]
+    keys = [key for name in present for key in chunk_keys(graph.channel(name), descriptor[name])]
+    rows = await client.get_many(graph.thread, keys, at=record.commit_ts)
+    channels = read_channels(codec, graph, record, rows.values(), present)
     return {
         name: value for name, (_, value) in channels.items() if isinstance(value, _TranscriptRef)
     }
@@ -226,5 +231,5 @@ def _refs(
 def _pack(codec: Codec, key: str, entries: Any) -> Packed | None:
     if not entries:
         return None
-    values, ids = [one.value for one in entries], [one.message_id for one in entries]
+    values, ids = [entry.value for entry in entries], [entry.message_id for entry in entries]
     return codec.pack(f"{key}/{entries[0].seq:010}", values, ids=ids)

@@ -1,60 +1,56 @@
 """Commits checkpoints and pending writes, each in one transaction.
 
-What is too large for one is written before it, and the last commit names it. If that one never
-comes, nothing refers to what was written: the next checkpoint deletes it.
+Data that does not fit is committed first, and the final commit references it. If that commit never
+happens, the data is orphaned and the next checkpoint deletes it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import ConflictError
+from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse.integrations.langgraph import transcripts
-from statehouse.integrations.langgraph.chunks import cut
+from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.records import (
-    TOGETHER_BYTES_MAX,
+    INLINE_BYTES_MAX,
     WRITES,
+    Codec,
+    GraphKeys,
     Packed,
     Versions,
     as_json,
     delta_channels,
     pack_records,
-    write_first,
+    write_parts,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from statehouse.integrations.clients import Plan
-    from statehouse.integrations.langgraph.chunks import Value
-    from statehouse.integrations.langgraph.records import Codec, Place
-
-    Begin = Callable[[], Any]
+Begin = Callable[[], AsyncTransaction]
 
 DELETES_MAX: Final = 500
-"""In one transaction, which may have 1,024 operations."""
+"""Per transaction, out of its 1,024 operations."""
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
-    """What a place holds, as of its newest checkpoint."""
+class GraphState:
+    """What is stored for a graph as of its latest checkpoint."""
 
     checkpoint_id: str
     version: int
-    """Of the key `Place.newest`: while it has this version, nobody has written since."""
-    channels: dict[str, tuple[Any, Value]]
+    """The version of the key `GraphKeys.newest`, which changes with every checkpoint."""
+    channels: dict[str, tuple[Any, Layout]]
     """The version of each channel, and how its value is stored."""
-    unnamed: tuple[str, ...] = ()
-    """Keys that no checkpoint names, or only older ones: these are read as of their commits."""
+    orphaned: tuple[str, ...] = ()
+    """Keys that the latest checkpoint does not reference. Older ones read them from history."""
     read_at: int = 0
-    """Not after the moment when nothing named them."""
+    """A commit_ts at or before the read that found these keys orphaned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint to store; changed: the channels with a new version."""
+    """A checkpoint to store. `changed` contains the channels that have a new version."""
 
     content: Any
     metadata: dict[str, Any]
@@ -63,144 +59,149 @@ class Checkpoint:
     lost: tuple[str, ...] = ()
     """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
 
-    def record(self, codec: Codec, channels: dict[str, tuple[Any, Value]]) -> dict[str, Any]:
-        """What is stored of it beside the values of its channels."""
+    def record(self, codec: Codec, channels: dict[str, tuple[Any, Layout]]) -> dict[str, Any]:
+        """Build the checkpoint's record: everything except the channel values."""
         record = {name: part for name, part in self.content.items() if name != "channel_values"}
-        values = {name: value.told() for name, (_, value) in channels.items()}
-        # They name a piece that never exists, so reading them still raises LostValueError.
+        values = {name: value.descriptor() for name, (_, value) in channels.items()}
+        # They reference a chunk that never exists, so reading them still raises LostValueError.
         values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
-        about = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
-        return record | {"values": values} | about
+        fields = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
+        return record | {"values": values} | fields
 
 
-def put(
-    client: Any, codec: Codec, begin: Begin, place: Place, written: Written | None, new: Checkpoint
-) -> Plan[tuple[Any, Written]]:
-    """Commits a checkpoint; ConflictError if anybody has put another one since `written`.
+async def put(
+    client: AsyncStatehouse,
+    codec: Codec,
+    begin: Begin,
+    graph: GraphKeys,
+    state: GraphState | None,
+    new: Checkpoint,
+) -> tuple[Any, GraphState]:
+    """Commit a checkpoint, and return the transaction and the graph's new state.
 
-    Returns the transaction, and what is written then.
+    Raises ConflictError if another checkpoint was committed after `state` was read.
     """
-    thread, checkpoint_id = place.thread, new.content["id"]
-    values, growths = yield from transcripts.prepare(
-        client, codec, place, new.parent_id, new.content, new.changed
+    thread, checkpoint_id = graph.thread, new.content["id"]
+    values, appends = await transcripts.prepare(
+        client, codec, graph, new.parent_id, new.content, new.changed
     )
-    channels, pieces = _cut_changed(codec, place, written, new, values)
-    entries = [growth.entries for growth in growths if growth.entries]
+    channels, chunks = _split_changed(codec, graph, state, new, values)
+    entries = [append.entries for append in appends if append.entries]
     records, parts = pack_records(entries, checkpoint_id[-12:])
-    if sum(map(len, pieces.values())) > TOGETHER_BYTES_MAX:
-        channels, first = _cut_changed(codec, place, written, new, values, f"-{checkpoint_id}")
-        pieces, parts = {}, parts | first
-    required = yield from write_first(begin, thread, parts)
+    if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
+        channels, first = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
+        chunks, parts = {}, parts | first
+    required = await write_parts(begin, thread, parts)
     tx = begin()
-    condition = None if written is None else written.version
-    tx.write(thread, place.newest, checkpoint_id, if_version=condition)
-    tx.write(thread, place.checkpoint(checkpoint_id), new.record(codec, channels))
-    for key, part in (pieces | records).items():
+    condition = None if state is None else state.version
+    tx.write(thread, graph.newest, checkpoint_id, if_version=condition)
+    tx.write(thread, graph.checkpoint(checkpoint_id), new.record(codec, channels))
+    for key, part in (chunks | records).items():
         tx.write(thread, key, part)
-    for growth in growths:
-        tx.write(thread, growth.key, growth.record, if_version=growth.version)
-    # A rule of retention may trim what is deleted, and later checkpoints are made of these.
-    known = {} if written is None else written.channels
+    for append in appends:
+        tx.write(thread, append.key, append.record, if_version=append.version)
+    # Retention may trim deleted keys, and later checkpoints need those of delta channels.
+    known = {} if state is None else state.channels
     kept = {name: known[name] for name in delta_channels(new.metadata) if name in known} | channels
-    unnamed = _unnamed(place, written, kept)
-    for key in unnamed[:DELETES_MAX]:
+    orphaned = _orphaned_keys(graph, state, kept)
+    for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
-        if written is not None and key.startswith(WRITES):
-            # A task may have been about to name them.
+        if state is not None and key.startswith(WRITES):
+            # A task may be about to commit the record that references these parts.
             record = key.rsplit(".", 2)[0]
-            tx.require(thread, record, unchanged_since=written.read_at)
+            tx.require(thread, record, unchanged_since=state.read_at)
     _require(tx, thread, required)
-    yield tx.commit()
-    left, read_at = tuple(unnamed[DELETES_MAX:]), 0 if written is None else written.read_at
-    return tx, Written(checkpoint_id, tx.versions[0], kept, left, read_at)
+    await tx.commit()
+    remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
+    return tx, GraphState(checkpoint_id, tx.versions[0], kept, remaining, read_at)
 
 
-def put_writes(
-    codec: Codec, begin: Begin, thread: str, stem: str, writes: Sequence[Any], path: str
-) -> Plan[Any]:
-    """Commits what a task wrote; returns the transaction, or None if there was nothing.
+async def put_writes(
+    codec: Codec, begin: Begin, thread: str, prefix: str, writes: Sequence[Any], path: str
+) -> Any:
+    """Commit a task's writes, and return the transaction, or None if there are no writes.
 
-    stem: what the keys of the task's writes begin with. writes: index, channel and value of each.
+    `prefix` is the task's key prefix. Each write is an (index, channel, value) tuple.
     """
     if not writes:
         return None
-    packed = _pack_writes(codec, stem, writes, path)
+    packed = _pack_writes(codec, prefix, writes, path)
     while True:
         records, parts = pack_records(packed, token_hex(6))
-        required = yield from write_first(begin, thread, parts)
+        required = await write_parts(begin, thread, parts)
         tx = begin()
         for key, value in records.items():
-            # Errors and interrupts have numbers below 0 and may change; else the first counts.
-            write = tx.write if key.startswith(f"{stem}-") else tx.create
+            # Errors and interrupts (negative indexes) are overwritten. Otherwise the first wins.
+            write = tx.write if key.startswith(f"{prefix}-") else tx.create
             write(thread, key, value)
         _require(tx, thread, required)
         try:
-            yield tx.commit()
+            await tx.commit()
         except ConflictError:
-            continue  # Another checkpoint was put meanwhile, and deleted what nothing named.
+            continue  # A concurrent checkpoint deleted the parts as orphans.
         return tx
 
 
-def _cut_changed(
+def _split_changed(
     codec: Codec,
-    place: Place,
-    written: Written | None,
+    graph: GraphKeys,
+    state: GraphState | None,
     new: Checkpoint,
     values: dict[str, Any],
-    stem: str = "",
-) -> tuple[dict[str, tuple[Any, Value]], dict[str, bytes]]:
-    """How all channels are stored then, and the pieces to write, by key."""
+    suffix: str = "",
+) -> tuple[dict[str, tuple[Any, Layout]], dict[str, bytes]]:
+    """Return the new layout of all channels, and the chunks to write by key."""
     versions = new.content["channel_versions"]
-    before = {} if written is None else written.channels
-    channels, pieces = {}, dict[str, bytes]()
+    before = {} if state is None else state.channels
+    channels, chunks = {}, dict[str, bytes]()
     for name, content in values.items():
         version, known = versions.get(name), before.get(name)
         if known and name not in new.changed and version is not None and known[0] == version:
             channels[name] = known
             continue
         kind, data = codec.serde.dumps_typed(content)
-        value, parts = cut(kind, data, known and known[1], stem)
+        value, parts = split(kind, data, known and known[1], suffix)
         channels[name] = version, value
         if parts:
-            keys = value.keys(place.channel(name))[-len(parts) :]
-            pieces |= zip(keys, parts, strict=True)
-    return channels, pieces
+            keys = value.keys(graph.channel(name))[-len(parts) :]
+            chunks |= zip(keys, parts, strict=True)
+    return channels, chunks
 
 
-def keys_of(place: Place, channels: dict[str, tuple[Any, Value]]) -> set[str]:
-    """The keys that hold the values of channels."""
-    return {key for name, (_, value) in channels.items() for key in value.keys(place.channel(name))}
+def keys_of(graph: GraphKeys, channels: dict[str, tuple[Any, Layout]]) -> set[str]:
+    """Return the keys that store these channels."""
+    return {key for name, (_, value) in channels.items() for key in value.keys(graph.channel(name))}
 
 
-def _unnamed(
-    place: Place, written: Written | None, channels: dict[str, tuple[Any, Value]]
+def _orphaned_keys(
+    graph: GraphKeys, state: GraphState | None, channels: dict[str, tuple[Any, Layout]]
 ) -> list[str]:
-    """The keys that nothing names any more."""
-    if written is None:
+    """Return the keys that are no longer referenced."""
+    if state is None:
         return []
-    before = keys_of(place, written.channels).union(written.unnamed)
-    return sorted(before - keys_of(place, channels))
+    before = keys_of(graph, state.channels).union(state.orphaned)
+    return sorted(before - keys_of(graph, channels))
 
 
-def _pack_writes(codec: Codec, stem: str, writes: Sequence[Any], path: str) -> list[Packed]:
-    """One record for all writes but errors and interrupts, which may change.
+def _pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:
+    """Pack a task's writes into one record, except errors and interrupts, which may change.
 
-    It is named by their number: a task may add to its writes, and then stores all of them again.
+    The key contains the number of writes, because a task may add some and store them all again.
     """
     packed, index, parts = [], [], []
     for number, channel, value in writes:
         if number < 0:
-            packed.append(codec.pack(f"{stem}{number}", value, channel=channel, path=path))
+            packed.append(codec.pack(f"{prefix}{number}", value, channel=channel, path=path))
             continue
         kind, data = codec.serde.dumps_typed(value)
         index.append([number, channel, kind, len(data)])
         parts.append(data)
     if index:
         data = b"".join([as_json(index), b"\n", *parts])
-        packed.append(Packed(f"{stem}+{len(index):08}", {"path": path}, data))
+        packed.append(Packed(f"{prefix}+{len(index):08}", {"path": path}, data))
     return packed
 
 
-def _require(tx: Any, thread: str, versions: Versions) -> None:
+def _require(tx: AsyncTransaction, thread: str, versions: Versions) -> None:
     for key, version in versions.items():
         tx.require(thread, key, version=version)

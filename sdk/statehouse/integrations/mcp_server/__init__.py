@@ -1,1 +1,1 @@
-"""Serves the memory of an agent over the Model Context Protocol: the program `statehouse-mcp`."""
+"""`statehouse-mcp`: serves an agent's memory over the Model Context Protocol."""

@@ -3,12 +3,12 @@
 import os
 import signal
 
-# Ctrl-C while modules load: an exception would be told as a traceback, or be lost in an import.
-_later = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
+# Exit quietly on Ctrl-C during imports: KeyboardInterrupt would print a traceback or be swallowed.
+_previous_handler = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 
 from statehouse.integrations.mcp_server.program import main  # noqa: E402  # the handler is set above
 
-signal.signal(signal.SIGINT, _later)
+signal.signal(signal.SIGINT, _previous_handler)
 
 if __name__ == "__main__":
     main()

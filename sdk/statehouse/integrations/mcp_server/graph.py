@@ -1,4 +1,4 @@
-"""Keeps a knowledge graph with the tools, and from the file, of MCP's reference memory server.
+"""A knowledge graph, compatible with the tools and the file of MCP's reference memory server.
 
 Each entity is a key `entity/<opaque id>` and each relation a key `relation/<opaque id>`. Names are
 only in the values, because key names cannot be erased; a `NameIndex` finds their keys. Keys
@@ -9,23 +9,27 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from typing_extensions import TypedDict  # comes with mcp, which takes no other before Python 3.12
+from typing_extensions import TypedDict  # Before Python 3.12, mcp rejects typing.TypedDict.
 
-from statehouse import InvalidRequestError, InvalidValueError, NotFoundError, Scan, TooLargeError
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    InvalidRequestError,
+    InvalidValueError,
+    NotFoundError,
+    Scan,
+    TooLargeError,
+)
 from statehouse.integrations.batching import OPERATIONS_MAX, batches
-from statehouse.integrations.clients import arun, verifying
+from statehouse.integrations.clients import verifying
 from statehouse.integrations.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import Lookup, NameIndex
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from statehouse import AsyncStatehouse, AsyncTransaction
 
 Result = TypeVar("Result")
 
@@ -70,8 +74,8 @@ class Imported:
     relations: int = 0
     observations: int = 0
     """Added to entities that existed, or that an earlier line created."""
-    left_out: list[str] = field(default_factory=list)
-    """One message for each thing that the file has and the graph does not."""
+    skipped: list[str] = field(default_factory=list)
+    """One message for each item of the file that was not imported."""
 
 
 class _Snapshot:
@@ -107,9 +111,9 @@ class _Snapshot:
 
 
 class Graph:
-    """The knowledge graph of one agent, a key for each entity and relation.
+    """The knowledge graph of one agent, with one key per entity and relation.
 
-    Its tools have the names, arguments and structured results they have there.
+    Its tools have the names, arguments and structured results of the reference server's.
 
     Args:
         client: The client to use.
@@ -130,10 +134,10 @@ class Graph:
             self._client, agent_id, lambda version: identity_of(version.value), prefixes, prefixes
         )
         self._lock = asyncio.Lock()
-        """Changes share the index and may conflict, so those of one server take turns."""
+        """Serializes writes, which share the index and could conflict."""
 
     def tools(self) -> list[Callable[..., Any]]:
-        """All of them."""
+        """Return the methods to expose as MCP tools."""
         return [
             self.create_entities,
             self.create_relations,
@@ -147,12 +151,12 @@ class Graph:
         ]
 
     async def create_entities(self, entities: list[Entity]) -> dict[str, Any]:
-        """Creates entities. Those whose name exists stay as they are."""
+        """Create entities. Names that already exist are skipped."""
         create = partial(self._add_new, records=entities)
         return {"entities": await self._transact(create, _one_of(map(identity_of, entities)))}
 
     async def create_relations(self, relations: list[Relation]) -> dict[str, Any]:
-        """Creates relations between existing entities, in active voice. Skips those that exist."""
+        """Create relations between existing entities, in active voice. Duplicates are skipped."""
 
         def create(tx: AsyncTransaction, graph: _Snapshot) -> list[Record]:
             for relation in relations:
@@ -165,7 +169,7 @@ class Graph:
         return {"relations": await self._transact(create, needed)}
 
     async def add_observations(self, observations: list[Additions]) -> dict[str, Any]:
-        """Adds observations to existing entities. Skips those that an entity has."""
+        """Add observations to existing entities. Duplicates are skipped."""
 
         def add(tx: AsyncTransaction, graph: _Snapshot) -> list[Record]:
             results = []
@@ -181,14 +185,14 @@ class Graph:
         return {"results": await self._transact(add, needed)}
 
     async def delete_entities(self, entityNames: list[str]) -> dict[str, Any]:
-        """Deletes entities and all their relations. The result says whether history keeps them."""
+        """Delete entities and all their relations. The result says whether history keeps them."""
         names = set(entityNames)
         deleted = await self._delete(lambda identity: bool(names & {identity[0], identity[-1]}))
         count = sum(len(identity) == 1 for identity in deleted)
         return self._deleted(count, len(names), "entities")
 
     async def delete_observations(self, deletions: list[Deletions]) -> dict[str, Any]:
-        """Deletes observations of entities. The result says whether history keeps them."""
+        """Delete observations of entities. The result says whether history keeps them."""
         unwanted: dict[Identity, set[str]] = {}
         for deletion in deletions:
             unwanted.setdefault((deletion["entityName"],), set()).update(deletion["observations"])
@@ -203,7 +207,7 @@ class Graph:
             for identity in unwanted.keys() & graph.records.keys():
                 entity = graph.records[identity]
                 kept = [text for text in entity["observations"] if text not in unwanted[identity]]
-                # The erasure takes all earlier versions, so the current one is written again.
+                # The erasure removes all earlier versions, so rewrite the current one.
                 if kept != entity["observations"] or not keys.isdisjoint(graph.keys[identity]):
                     count += len(entity["observations"]) - len(kept)
                     graph.write(tx, self._agent_id, entity | {"observations": kept})
@@ -218,12 +222,12 @@ class Graph:
         return self._deleted(count, requested, "observations")
 
     async def delete_relations(self, relations: list[Relation]) -> dict[str, Any]:
-        """Deletes relations. The result says whether history keeps them."""
+        """Delete relations. The result says whether history keeps them."""
         deleted = await self._delete(_one_of(map(identity_of, relations)))
         return self._deleted(len(deleted), len(relations), "relations")
 
     async def read_graph(self) -> dict[str, Any]:
-        """Reads the whole graph."""
+        """Read the whole graph."""
         entities, relations = await self._client.read(*self._scans)
         records = sorted(_Snapshot(Lookup([*entities, *relations], 0)).records.items())
         return {
@@ -232,7 +236,7 @@ class Graph:
         }
 
     async def search_nodes(self, query: str) -> dict[str, Any]:
-        """Finds entities by a part of their name, type or observations, with their relations."""
+        """Find entities by a substring of their name, type or observations, with relations."""
         part = query.lower()
         return await self._select(
             lambda entity: any(
@@ -242,11 +246,11 @@ class Graph:
         )
 
     async def open_nodes(self, names: list[str]) -> dict[str, Any]:
-        """Reads entities by name, with their relations."""
+        """Read entities by name, with their relations."""
         return await self._select(lambda entity: entity["name"] in names)
 
     async def load(self, lines: Iterable[str]) -> Imported:
-        """Adds what a file of the reference server holds.
+        """Import the lines of a reference server's file.
 
         An entity that exists, or is on several lines, gets the observations of all of them. Nothing
         is overwritten, so an import may be repeated.
@@ -264,7 +268,7 @@ class Graph:
             total.entities += imported.entities
             total.relations += imported.relations
             total.observations += imported.observations
-            total.left_out += imported.left_out
+            total.skipped += imported.skipped
         return total
 
     def _import(
@@ -281,12 +285,12 @@ class Graph:
                 if merged != stored:
                     graph.write(tx, self._agent_id, merged)
             except (InvalidValueError, TooLargeError) as error:
-                imported.left_out.append(f"{where}: {error}")
+                imported.skipped.append(f"{where}: {error}")
                 continue
             imported.observations += len(added)
             imported.entities += stored is None and len(identity) == 1
             imported.relations += stored is None and len(identity) > 1
-            imported.left_out += [
+            imported.skipped += [
                 f"{where}: {name} {value!r:.80}, because it is {merged[name]!r:.80} already"
                 for name, value in record.items()
                 if name != "observations" and merged[name] != value
@@ -298,7 +302,7 @@ class Graph:
         change: Callable[[AsyncTransaction, _Snapshot], Result],
         matches: Callable[[Identity], bool],
     ) -> Result:
-        """Commits a change that needs only the entities and relations that match."""
+        """Commit a change that needs only the matching entities and relations."""
 
         async def read_and_change(tx: AsyncTransaction) -> Result:
             return change(tx, _Snapshot(await self._index.read(tx, matches)))
@@ -317,7 +321,7 @@ class Graph:
         return new
 
     async def _delete(self, matches: Callable[[Identity], bool]) -> set[Identity]:
-        """Deletes the entities and relations that match; returns them."""
+        """Delete the matching entities and relations, and return their identities."""
         past_keys = await self._keys_to_erase(lambda identity, _: matches(identity))
 
         def delete_batch(tx: AsyncTransaction, graph: _Snapshot) -> tuple[set[Identity], bool]:
@@ -341,7 +345,7 @@ class Graph:
         return deleted
 
     async def _keys_to_erase(self, matches: Callable[[Identity, Record], bool]) -> set[str]:
-        """The keys that ever held a matching record, including those that were deleted."""
+        """Return the keys that ever stored a matching record, including deleted keys."""
         keys: set[str] = set()
         if not self._erase_on_delete:
             return keys
@@ -355,22 +359,26 @@ class Graph:
 
     async def _finish_erasures(self) -> None:
         if self._erase_on_delete:
-            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+            await finish_erasures(self._client, self._agent_id, actor="mcp")
 
-    def _deleted(self, count: int, requested: int, what: str) -> dict[str, Any]:
+    def _deleted(self, count: int, requested: int, noun: str) -> dict[str, Any]:
         history = "erased from history too" if self._erase_on_delete else "history keeps them"
-        return {"success": True, "message": f"Deleted {count} of {requested} {what}; {history}"}
+        return {"success": True, "message": f"Deleted {count} of {requested} {noun}; {history}"}
 
     async def _select(self, wanted: Callable[[Record], bool]) -> dict[str, Any]:
         graph = await self.read_graph()
         entities = [entity for entity in graph["entities"] if wanted(entity)]
         names = {entity["name"] for entity in entities}
-        relations = [one for one in graph["relations"] if {one["from"], one["to"]} & names]
+        relations = [
+            relation
+            for relation in graph["relations"]
+            if {relation["from"], relation["to"]} & names
+        ]
         return {"entities": entities, "relations": relations}
 
 
 def identity_of(value: Any) -> Identity:
-    """What identifies an entity or a relation; empty for any other value."""
+    """Return the identity of an entity or a relation, or () for any other value."""
     match value:
         case {"name": str(name), "entityType": str(), "observations": [*texts]} if all(
             isinstance(text, str) for text in texts
@@ -386,7 +394,7 @@ def _one_of(identities: Iterable[Identity]) -> Callable[[Identity], bool]:
 
 
 def _add_observations(entity: Record, texts: Iterable[str]) -> list[str]:
-    """Adds those that the entity does not have; returns them."""
+    """Add the observations that the entity lacks, and return them."""
     known = set(entity.get("observations", []))
     added = [text for text in dict.fromkeys(texts) if text not in known]
     if added:
@@ -395,7 +403,7 @@ def _add_observations(entity: Record, texts: Iterable[str]) -> list[str]:
 
 
 def parse(number: int, line: str) -> Record:
-    """The entity or relation of one line, with any extra fields; InvalidRequestError if neither."""
+    """Parse an entity or a relation, keeping extra fields. Raises InvalidRequestError."""
     try:
         record = json.loads(line)
     except (ValueError, RecursionError):

@@ -1,7 +1,7 @@
 """Finds the keys that hold a named item, without a scan and without the name in any key.
 
 The index lives only in this process: one scan builds it, and the agent's events keep it current. It
-is a hint, and the transaction reads the keys that it names.
+is only a hint: the transaction reads the keys that it returns.
 
 A transaction also has to conflict with one that creates the same name. A new key therefore sorts
 after all existing ones, and every transaction reads the end of that range. The rest of the id is
@@ -11,17 +11,21 @@ random, so that forks can be merged.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import Get, Scan, TrimmedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Sequence
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, ReplayEvent, StateResult
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    Get,
+    ReplayEvent,
+    Scan,
+    StateResult,
+    TrimmedError,
+)
 
 _NUMBERED: Final = "0000"
 """An id is this, 12 hex digits of a sequence number, and 16 random ones."""
@@ -29,18 +33,18 @@ _NUMBER: Final = re.compile(rf".*/{_NUMBERED}([0-9a-f]{{12}})[0-9a-f]{{16}}")
 _GETS_MAX: Final = 500
 """More keys than this are read with a scan."""
 _EVENTS_MAX: Final = 1000
-"""An index that is further behind is rebuilt."""
+"""An index that lags by this many events is rebuilt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """What a transaction read: at least the rows of the names that it asked for."""
+    """The rows that a transaction read, which include those of all requested names."""
 
     rows: list[StateResult]
     next_number: int
 
     def new_key(self, prefix: str) -> str:
-        """A key for an item that has none."""
+        """Generate the key for a new item."""
         return f"{prefix}{_NUMBERED}{self.next_number:012x}{token_hex(8)}"
 
 
@@ -73,7 +77,7 @@ class NameIndex:
         self._last_event: ReplayEvent | None = None
 
     async def read(self, tx: AsyncTransaction, matches: Callable[[Any], bool]) -> Lookup:
-        """Reads the items whose names match, in a transaction."""
+        """Read the items whose names match, in a transaction."""
         # This read comes first, so the index is at least as new as the transaction's snapshot.
         ends = [_NUMBER.fullmatch(row.key) for rows in await tx.read(*self._ends) for row in rows]
         next_number = 1 + max((int(end[1], 16) for end in ends if end), default=0)
@@ -87,7 +91,7 @@ class NameIndex:
         return Lookup([row for row in rows if row.exists], next_number)
 
     async def _catch_up(self) -> bool:
-        """Applies the events since the last call; returns False if they do not tell everything."""
+        """Apply the events since the last call. Return False if a rebuild is needed."""
         known, events = self._last_event, []
         if known is None:
             return False
@@ -98,7 +102,7 @@ class NameIndex:
         if not 0 < len(events) < _EVENTS_MAX or events[0].txn_id != known.txn_id:
             return False
         operations = [operation for event in events[1:] for operation in event.operations]
-        # A mark, such as an erasure or a removal, changes keys without naming them.
+        # A system record, such as an erasure or a removal, changes keys without listing them.
         if any(item.mark is not None or item.erased or item.trimmed for item in operations):
             return False
         self._apply(operations)

@@ -1,4 +1,4 @@
-"""Keeps facts under keys, with their history: the tools remember, recall, forget, history, undo.
+"""Key-value memory with history: the tools remember, recall, forget, history and undo.
 
 The model chooses the key of a fact and writes the reasons, so both are content, and key names and
 commit metadata cannot be erased. A fact is therefore stored as `fact/<opaque id>` with the value
@@ -16,19 +16,24 @@ import heapq
 import json
 import re
 from collections import deque
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import ConflictError, InvalidRequestError, NotFoundError
-from statehouse.integrations.clients import arun, verifying
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    ConflictError,
+    InvalidRequestError,
+    NotFoundError,
+    Operation,
+    ReplayEvent,
+    StateResult,
+)
+from statehouse.integrations.clients import verifying
 from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import NameIndex
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from statehouse import AsyncStatehouse, AsyncTransaction, Operation, ReplayEvent, StateResult
 
 _FACTS: Final = "fact/"
 _GENERATED: Final = re.compile(rf"({_FACTS}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}")
@@ -52,19 +57,19 @@ class Memory:
         self._erase_on_delete = erase_on_delete
         self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACTS])
         self._lock = asyncio.Lock()
-        """Changes share the index and may conflict, so those of one server take turns."""
+        """Serializes writes, which share the index and could conflict."""
 
     def tools(self) -> list[Callable[..., Any]]:
-        """All of them."""
+        """Return the methods to expose as MCP tools."""
         return [self.remember, self.recall, self.forget, self.history, self.undo]
 
     async def remember(
         self, key: str, value: Any, reason: str = "", ttl_s: float | None = None
     ) -> dict[str, Any]:
-        """Stores one fact under a key such as user/name. History keeps the value it replaces.
+        """Store one fact under a key such as user/name. History keeps the value it replaces.
 
-        A key that ends with "/" adds a new entry behind it, as in a diary: trips/. ttl_s: seconds
-        after which the fact is deleted.
+        A key that ends with "/", such as trips/, appends a new entry under that prefix. ttl_s:
+        delete the fact after this many seconds.
         """
         if not key:
             raise InvalidRequestError("the key is empty, so nothing was stored; name the fact")
@@ -87,18 +92,18 @@ class Memory:
     async def recall(
         self, query: str = "", prefix: str = "", at: int | str | None = None, limit: int = 20
     ) -> list[dict[str, Any]]:
-        """Finds facts whose key or value holds all words of the query, the newest first.
+        """Find facts whose key or value contains all words of the query, newest first.
 
-        prefix: only keys with this prefix. at: what was known then; a time, a change number of
-        history, or a label.
+        prefix: only keys with this prefix. at: read the memory as it was at an ISO 8601 time, a
+        change number from history, or a label.
         """
         words = query.lower().split()
         rows = await self._client.scan_prefix(self._agent_id, "", at=point(at))
-        # After a merge, several keys may hold one fact. The last one written counts.
+        # After a merge, several keys may hold one fact. The last write wins.
         rows.sort(key=lambda row: row.commit_ts)
         facts = {fact["key"]: row.to_dict() | fact for row in rows if (fact := _fact(row))}
         matches = [
-            fact for key, fact in facts.items() if key.startswith(prefix) and _holds(fact, words)
+            fact for key, fact in facts.items() if key.startswith(prefix) and _contains(fact, words)
         ]
         newest = heapq.nlargest(limit, matches, key=lambda fact: fact["commit_ts"])
         return [
@@ -107,15 +112,15 @@ class Memory:
         ]
 
     async def forget(self, key: str, erase: bool = False, reason: str = "") -> dict[str, Any]:
-        """Deletes a fact: recall finds it no more. The result says whether history keeps it.
+        """Delete a fact, so that recall no longer finds it. The result says if history keeps it.
 
-        erase=True destroys the key, all values it ever had and the reasons given, also in history,
-        and nothing brings them back; ask the user first. Backups stay.
+        erase=True permanently destroys the key, all its past values and their reasons, including
+        in history; ask the user first. Backups are not affected.
         """
         erase = erase or self._erase_on_delete
         past_holders = set()
         if erase:
-            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+            await finish_erasures(self._client, self._agent_id, actor="mcp")
             past_holders = (await self._replay_fact(key, limit=0))[0]
 
         async def delete(tx: AsyncTransaction) -> AsyncTransaction:
@@ -135,32 +140,32 @@ class Memory:
             change = (await self._client.transact(delete, actor="mcp")).commit_ts
         outcome = f"deleted; history keeps its values, and undo of {change} brings it back"
         if erase:
-            await arun(finish_erasures(self._client, self._agent_id, actor="mcp"))
+            await finish_erasures(self._client, self._agent_id, actor="mcp")
             outcome = "erased, also from history; no undo brings it back; backups stay"
             if key in past_holders:
                 outcome += "; so do its key and early reasons, which were stored unerasably"
         return {"key": key, "change": change, "outcome": outcome}
 
     async def history(self, key: str = "", limit: int = 20) -> list[dict[str, Any]]:
-        """Tells what changed, when, by whom and why, the newest first.
+        """Show what changed, when, by whom and why, newest first.
 
-        Of one key with its values, or of all. `change` is the number that undo and recall take.
+        With a key, show that fact's changes and values. Pass a `change` number to undo or recall.
         """
-        # This proves the agent's events, too, and a replay does not.
+        # A verified read also verifies the agent's events, which a replay does not.
         await self._client.list_keys(self._agent_id, limit=1)
         if key:
             return (await self._replay_fact(key, max(limit, 0)))[1][::-1]
         replay = self._client.replay(self._agent_id, last=limit, with_before=True)
         events = [event async for event in replay]
         return [
-            _about(event, event.operations) | {"facts": _changes(event)}
+            _describe(event, event.operations) | {"facts": _changes(event)}
             for event in reversed(events)
         ]
 
     async def undo(self, change: int) -> dict[str, Any]:
-        """Takes one change back: what it wrote becomes what it was before.
+        """Revert one change, restoring the values from before it.
 
-        change: its number in history. Refused if one of its facts has changed since; undo the
+        change: its number in history. Fails if one of its facts has changed since; undo the
         later change first.
         """
         async with self._lock:
@@ -179,13 +184,13 @@ class Memory:
         )
 
     async def _holders(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
-        """The keys of the agent that hold a fact now, and the key for its next version."""
+        """Return the keys that currently store a fact, and the key for its next version."""
         lookup = await self._index.read(tx, lambda name: name == key)
         holders = [row.key for row in lookup.rows if _fact_key(row) == key]
         return holders, next(filter(_GENERATED.fullmatch, holders), lookup.new_key(_FACTS))
 
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
-        """The keys that ever held a fact, and its last `limit` changes, the oldest first."""
+        """Return the keys that ever stored a fact, and its last `limit` changes, oldest first."""
         holders: set[str] = set()
         changes: deque[dict[str, Any]] = deque(maxlen=limit)
         async for event in self._client.replay(self._agent_id):
@@ -194,7 +199,7 @@ class Memory:
             if operations:
                 written = [fact["value"] for fact in map(_fact, operations) if "value" in fact]
                 state = {"value": written[-1] if written else None, "deleted": not written}
-                changes.append(_about(event, operations) | state)
+                changes.append(_describe(event, operations) | state)
         return holders, list(changes)
 
     async def _operations(self, change: int) -> list[Operation]:
@@ -202,7 +207,7 @@ class Memory:
         return [operation async for event in replay for operation in event.operations]
 
     async def _remembered_again(self, change: int) -> set[str]:
-        """The facts that a change deleted and that a later one stored under another id."""
+        """Return the facts that a change deleted and a later one stored under another id."""
         operations = await self._operations(change)
         keys = {operation.key for operation in operations}
         deleted = {_fact_key(item.before) for item in operations if item.before}
@@ -212,7 +217,7 @@ class Memory:
 
 
 def _fact(version: StateResult | Operation) -> dict[str, Any]:
-    """The fact in one version of a key: its key, and any value and reason. Empty if it has none."""
+    """Decode one version of a key into its fact's key, value and reason, or {} if it has none."""
     fields = version.to_dict()
     if not version.key or version.erased or version.trimmed or fields.get("deleted"):
         return {}
@@ -229,7 +234,7 @@ def _fact_key(version: StateResult | Operation) -> str | None:
 
 
 def _name(operation: Operation) -> str:
-    """What an operation changed, as the model knows it; empty if that was erased or trimmed."""
+    """Return the model's name for what an operation changed; "" if it was erased or trimmed."""
     for version in (operation, operation.before or operation):
         match version.value:
             case {"name": str(name), "entityType": _} if version.key.startswith("entity/"):
@@ -244,33 +249,35 @@ def _name(operation: Operation) -> str:
 
 
 def _changes(event: ReplayEvent) -> list[dict[str, Any]]:
-    """What an event did. Raw key names are left out: those of earlier releases hold content."""
-    marks = [{"mark": item.mark.kind} for item in event.operations if item.mark is not None]
+    """Summarize an event. Raw keys are omitted, because those of earlier releases are content."""
+    system_changes = [
+        {"mark": item.mark.kind} for item in event.operations if item.mark is not None
+    ]
     last = {item.key: item for item in event.operations if item.mark is None}
     deleted: dict[str, bool] = {}
     for operation in last.values():
         if name := _name(operation):
             deleted[name] = operation.deleted and deleted.get(name, True)
-    return marks + [{"key": name, "deleted": value} for name, value in deleted.items()]
+    return system_changes + [{"key": name, "deleted": value} for name, value in deleted.items()]
 
 
 def point(at: int | str | None) -> int | str | datetime | None:
-    """A point in history as the client takes it. A time without a zone is in UTC."""
+    """Parse a point in history. A time without a time zone is taken as UTC."""
     if at is None or isinstance(at, int) or at.isdecimal():
         return None if at is None else int(at)
     try:
-        moment = datetime.fromisoformat(at)
+        timestamp = datetime.fromisoformat(at)
     except ValueError:
         return at  # a label
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
 
 
-def _holds(fact: dict[str, Any], words: list[str]) -> bool:
+def _contains(fact: dict[str, Any], words: list[str]) -> bool:
     text = f"{fact['key']} {json.dumps(fact['value'], ensure_ascii=False)}".lower()
     return all(word in text for word in words)
 
 
-def _about(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, Any]:
+def _describe(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, Any]:
     reasons = (_fact(operation).get("reason") for operation in operations)
     return {
         "change": event.commit_ts,

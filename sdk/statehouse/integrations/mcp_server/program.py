@@ -1,50 +1,49 @@
-"""Runs `statehouse-mcp`: a server on stdin and stdout, or an import."""
+"""The `statehouse-mcp` command: a stdio server, or a graph import."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 import click
 
 from statehouse import AsyncStatehouse, StatehouseError
+from statehouse._extras import MissingDependencyError, requires_extra
 from statehouse.integrations.mcp_server.memory import Memory
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+Tool = Callable[..., Any]
 
-    Tool = Callable[..., Any]
-
-INSTALL = "statehouse-mcp needs the package mcp, release 2: pip install 'mcp>=2.3'"
 MEMORY = (
     "Long-term memory that survives this conversation. Call recall before you answer about earlier"
-    " work. Remember facts that will matter later, one to a key, each with a reason. history tells"
-    " who changed what and why, and undo takes a change back."
+    " work. Remember facts that will matter later, one per key, each with a reason. history shows"
+    " who changed what and why, and undo reverts a change."
 )
 GRAPH = (
     "A knowledge graph that survives this conversation: entities with observations, and relations"
-    " between them. Call search_nodes before you answer about earlier work. history tells who"
-    " changed what, and undo takes a change back."
+    " between them. Call search_nodes before you answer about earlier work. history shows who"
+    " changed what, and undo reverts a change."
 )
-READING = ("recall", "history", "read_graph", "search_nodes", "open_nodes")
-DESTROYING = ("forget", "delete_")
+READ_ONLY_TOOLS = ("recall", "history", "read_graph", "search_nodes", "open_nodes")
+DESTRUCTIVE_TOOLS = ("forget", "delete_")
 
 
 def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) -> Any:
-    """An `MCPServer` with these tools; ModuleNotFoundError without mcp."""
-    from mcp.server.mcpserver import MCPServer
-    from mcp.server.mcpserver.exceptions import ToolError
-    from mcp.types import ToolAnnotations
+    """Create an `MCPServer` with these tools."""
+    with requires_extra("mcp"):
+        from mcp.server.mcpserver import MCPServer
+        from mcp.server.mcpserver.exceptions import ToolError
+        from mcp.types import ToolAnnotations
 
     @asynccontextmanager
-    async def connected(_: Any) -> AsyncIterator[None]:
+    async def lifespan(_: Any) -> AsyncIterator[None]:
         async with client:
             yield
 
-    def explained(tool: Tool) -> Tool:
-        """The tool with errors that reach the model: of others it learns only that they were."""
+    def with_tool_errors(tool: Tool) -> Tool:
+        """Convert errors to ToolError: MCP hides the message of any other from the model."""
 
         @functools.wraps(tool)
         async def call(*arguments: Any, **options: Any) -> Any:
@@ -55,16 +54,16 @@ def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) ->
 
         return call
 
-    made = MCPServer(
-        "statehouse", instructions=instructions, lifespan=connected, log_level="WARNING"
+    mcp_server = MCPServer(
+        "statehouse", instructions=instructions, lifespan=lifespan, log_level="WARNING"
     )
-    for tool in map(explained, tools):
+    for tool in map(with_tool_errors, tools):
         hints = ToolAnnotations(
-            read_only_hint=tool.__name__ in READING,
-            destructive_hint=tool.__name__.startswith(DESTROYING),
+            read_only_hint=tool.__name__ in READ_ONLY_TOOLS,
+            destructive_hint=tool.__name__.startswith(DESTRUCTIVE_TOOLS),
         )
-        made.add_tool(tool, annotations=hints)
-    return made
+        mcp_server.add_tool(tool, annotations=hints)
+    return mcp_server
 
 
 @click.command()
@@ -74,34 +73,32 @@ def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) ->
     envvar="STATEHOUSE_AGENT",
     default="memory",
     show_default=True,
-    help="Whose memory it is; also STATEHOUSE_AGENT.",
+    help="The agent that owns the memory. Also read from STATEHOUSE_AGENT.",
 )
 @click.option(
-    "--graph", is_flag=True, help="A knowledge graph, with the tools of the reference server."
+    "--graph",
+    is_flag=True,
+    help="Serve a knowledge graph with the tools of MCP's reference server.",
 )
 @click.option(
     "--import",
     "file",
     type=click.File(encoding="utf-8"),
-    help="Add the graph in this file of the reference server; exit with 1 if any is left out.",
+    help="Import a graph file of the reference server. Exits with 1 if anything is skipped.",
 )
 @click.option(
     "--erase-on-delete",
     is_flag=True,
-    help="Erase from history whatever the model deletes; undo cannot bring it back.",
+    help="Erase from history whatever the model deletes; undo cannot restore it.",
 )
 def main(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool) -> None:
-    """Serve the memory of an agent to MCP clients, on stdin and stdout.
+    """Serve an agent's memory to MCP clients over stdin and stdout.
 
-    STATEHOUSE_URL names the cluster.
+    Set STATEHOUSE_URL to the cluster's address.
     """
     try:
         _run(agent_id, graph, file, erase_on_delete)
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in ("mcp", "typing_extensions"):
-            raise
-        raise click.ClickException(INSTALL) from None
-    except (UnicodeDecodeError, StatehouseError) as error:
+    except (MissingDependencyError, UnicodeDecodeError, StatehouseError) as error:
         raise click.ClickException(str(error)) from None
 
 
@@ -112,7 +109,8 @@ def _run(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool)
         server(client, MEMORY, memory.tools()).run("stdio")
         return
 
-    from statehouse.integrations.mcp_server.graph import Graph, Imported
+    with requires_extra("mcp"):
+        from statehouse.integrations.mcp_server.graph import Graph, Imported
 
     nodes = Graph(client, agent_id, erase_on_delete=erase_on_delete)
     if file is None:
@@ -123,12 +121,12 @@ def _run(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool)
         async with client:
             return await nodes.load(lines)
 
-    new = asyncio.run(load(file))
+    imported = asyncio.run(load(file))
     click.echo(
-        f"{new.entities} entities and {new.relations} relations are new in {agent_id};"
-        f" {new.observations} observations were added to existing entities"
+        f"{imported.entities} entities and {imported.relations} relations are new in {agent_id};"
+        f" {imported.observations} observations were added to existing entities"
     )
-    for message in new.left_out:
+    for message in imported.skipped:
         click.echo(f"not imported: {message}", err=True)
-    if new.left_out:
+    if imported.skipped:
         raise click.ClickException("the import is incomplete; everything else was imported")

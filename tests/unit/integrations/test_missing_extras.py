@@ -1,0 +1,28 @@
+"""Importing an integration without its framework reports the install command."""
+
+import importlib
+import re
+import sys
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("module", "framework", "extra"),
+    [
+        ("anthropic_memory", "anthropic", "anthropic"),
+        ("claude", "claude_agent_sdk", "claude"),
+        ("google_adk", "google.adk", "google-adk"),
+        ("langchain", "langchain_core", "langchain"),
+        ("langgraph", "langgraph", "langgraph"),
+        ("openai_agents", "agents", "openai-agents"),
+        ("pydantic_ai", "pydantic_ai", "pydantic-ai"),
+    ],
+)
+def test_error_names_the_extra(monkeypatch, module, framework, extra):
+    name = f"statehouse.integrations.{module}"
+    for loaded in [key for key in sys.modules if key.startswith((name, framework))]:
+        monkeypatch.delitem(sys.modules, loaded)
+    monkeypatch.setitem(sys.modules, framework, None)
+    with pytest.raises(ModuleNotFoundError, match=re.escape(f'pip install "./sdk[{extra}]"')):
+        importlib.import_module(name)
