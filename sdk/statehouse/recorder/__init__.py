@@ -1,6 +1,6 @@
-"""Records what agents ask of models and tools, and replays it without them: docs/recorder.md."""
+"""Record an agent's model and tool calls, and replay them offline. See docs/recorder.md."""
 
-from statehouse.recorder.calls import Call, Question
+from statehouse.recorder.calls import Call, CallRequest
 from statehouse.recorder.functions import RecordedError, now, random_numbers, tool
 from statehouse.recorder.http import wrap
 from statehouse.recorder.runs import Run
@@ -10,8 +10,8 @@ from statehouse.recorder.writer import recover
 
 __all__ = [
     "Call",
+    "CallRequest",
     "DivergenceError",
-    "Question",
     "RecordedError",
     "Run",
     "fork",

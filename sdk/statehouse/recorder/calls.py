@@ -1,4 +1,4 @@
-"""Describes one call of a run: what was asked, and what is recorded of it."""
+"""The request and the record of a single call in a run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 FORMAT: Final = 2
-"""Of runs and of calls. A call that names none has format 1."""
+"""The storage format of runs and calls. A call without a "format" field has format 1."""
 
 MODEL: Final = "model"
 TOOL: Final = "tool"
@@ -21,23 +21,23 @@ TYPES: Final = "types"
 OPAQUE: Final = "opaque"
 REDACTED: Final = "redacted"
 ANNOTATIONS: Final = (TYPES, OPAQUE, REDACTED)
-"""The fields of a request that say, by path, what its JSON does not show of a value."""
+"""Request fields that record, by path, what the JSON encoding of a value loses."""
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
-    """What a program asks; equal questions have equal answers on record."""
+class CallRequest:
+    """A request to a model, a tool, the clock or the random generator. Replays match on it."""
 
     kind: str
-    """"model", "tool", "clock" or "random"."""
+    """One of "model", "tool", "clock" and "random"."""
     name: str
-    """The model, or the function."""
+    """The name of the model or function."""
     request: dict[str, Any] = field(default_factory=dict)
-    """Of a model its `target` and `body`, of a tool its `arguments`."""
+    """`target` and `body` for a model, `arguments` for a tool."""
 
     @property
     def fields(self) -> dict[str, Any]:
-        """The question as paths name it: the fields of a request's body are at the top."""
+        """The request as `ignore=` paths address it, with the body's fields at the top level."""
         fields = {name: value for name, value in self.request.items() if name not in ANNOTATIONS}
         body = fields.pop("body", None)
         inner = body if isinstance(body, dict) else {"body": body} if body is not None else {}
@@ -50,45 +50,45 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One recorded call; docs/recorder.md says what `about`, `request` and `response` hold."""
+    """One recorded call. docs/recorder.md describes the fields of its three dicts."""
 
     number: int
-    """Its place in the run, from 1."""
+    """Its position in the run, starting at 1."""
     about: dict[str, Any]
     request: dict[str, Any]
     response: dict[str, Any] | None
-    """None: no answer was recorded."""
+    """None if no response was recorded."""
 
     @property
-    def question(self) -> Question:
-        """What was asked."""
-        return Question(self.kind, self.about["name"], self.request)
+    def call_request(self) -> CallRequest:
+        """The request, with its kind and name."""
+        return CallRequest(self.kind, self.about["name"], self.request)
 
     @property
     def kind(self) -> str:
-        """One of "model", "tool", "clock" or "random"."""
+        """One of "model", "tool", "clock" and "random"."""
         kind: str = self.about["kind"]
         return kind
 
     @property
-    def is_answered(self) -> bool:
-        """Whether it can be served again."""
+    def has_response(self) -> bool:
+        """Whether its response was recorded, so that it can be replayed."""
         is_lost = self.response is None or "lost" in self.response
         return not is_lost or "value" in self.about
 
     @property
-    def is_good(self) -> bool:
-        """Whether the answer counts when the run goes on: no error, and all of it is stored."""
+    def is_reusable(self) -> bool:
+        """Whether a resumed run can reuse the response: it succeeded and is fully stored."""
         return self.about["state"] != FAILED and not {"left", "incomplete"} & self.about.keys()
 
     def __str__(self) -> str:
         about = self.about
-        facts = [f"{self.number:4}  {self.question}"]
+        columns = [f"{self.number:4}  {self.call_request}"]
         if "latency_ms" in about:
-            facts.append(f"{about['latency_ms'] / 1000:.2f} s")
+            columns.append(f"{about['latency_ms'] / 1000:.2f} s")
         if tokens := about.get("tokens"):
-            facts.append(f"{tokens['input']} + {tokens['output']} tokens")
+            columns.append(f"{tokens['input']} + {tokens['output']} tokens")
         if about.get("cost") is not None:
-            facts.append(f"cost {about['cost']:.6f}")
-        facts.append(about.get("error") or about.get("answered") or str(about.get("value", "")))
-        return "  ".join(fact for fact in facts if fact)
+            columns.append(f"cost {about['cost']:.6f}")
+        columns.append(about.get("error") or about.get("answered") or str(about.get("value", "")))
+        return "  ".join(column for column in columns if column)

@@ -1,4 +1,4 @@
-"""Salted digests, by which a run recognizes values that it does not store."""
+"""Salted digests, which let a run compare values that it does not store."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from string import ascii_lowercase
 from typing import Any, Final
 
 PLACEHOLDER: Final = re.compile(r"<redacted:[a-z]{14}>")
-"""Letters only, so that a `redact=` function does not take it for a number."""
+"""Letters only, so that a `redact=` function does not mistake it for a number."""
 
 _LETTERS: Final = 14
 _SCRYPT_COST: Final = 2**13
-"""8 MiB and some 20 ms for each distinct secret of a run, and for each guess at one."""
+"""Costs 8 MiB and about 20 ms per distinct secret in a run, and per guess by an attacker."""
 
 
 def new_salt() -> str:

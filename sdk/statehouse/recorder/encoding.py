@@ -1,4 +1,4 @@
-"""Encodes the arguments and results of tools as plain JSON, and notes what JSON cannot show.
+"""Encodes the arguments and results of tools as plain JSON, and notes what the encoding loses.
 
 Scalars have the form that msgspec and Pydantic read. Type names are only compared, never imported.
 """
@@ -16,16 +16,13 @@ from fractions import Fraction
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from json import dumps
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
 
-from statehouse.recorder.digests import PLACEHOLDER
+from statehouse.recorder.digests import PLACEHOLDER, Digests
 from statehouse.recorder.redaction import without_credentials
-
-if TYPE_CHECKING:
-    from statehouse.recorder.digests import Digests
 
 _JSON_TYPES: Final = frozenset({type(None), bool, int, float, str, list, tuple, dict})
 _MSGSPEC_SCALARS: Final = (bytes, bytearray, memoryview, date, time, timedelta, Decimal, UUID)
@@ -42,7 +39,7 @@ class Encoder:
     Attributes:
         types: By path, the type of each value that is not JSON itself.
         opaque: By path, the type of each value that could not be represented.
-        placeholders: Those that the values already contained.
+        placeholders: The placeholders that the values already contained.
         has_secret: Whether a value of a secret type, such as SecretStr, was masked.
     """
 
@@ -59,14 +56,14 @@ class Encoder:
         inner = Encoder(self._digests)
         try:
             encoded = inner._encode(value, path)
-        except Exception:  # It contains itself, or its own code fails.
+        except Exception:  # A reference cycle, or the value's own code raised.
             return self._opaque(value, path)
         self.types |= inner.types
         self._include(inner)
         return encoded
 
     def encode_argument(self, value: Any, path: str) -> Any:
-        """As `encode`, and adds a digest of what its Pydantic models do not serialize to `types`.
+        """Like `encode`, and adds a digest of its unserialized Pydantic fields to `types`.
 
         One digest covers the whole argument, because each takes tens of milliseconds.
         """

@@ -10,28 +10,26 @@ import dataclasses
 import json
 import math
 import re
+from collections.abc import Mapping
 from enum import Enum
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from statehouse.recorder import providers
-from statehouse.recorder.calls import MODEL, TOOL, Question
+from statehouse.recorder.calls import MODEL, TOOL, CallRequest
 from statehouse.recorder.redaction import HIDDEN, without_credentials, without_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _OMITTED: Final = re.compile(rf'{HIDDEN}|"<[\w.<>]+>"|"\*{{10}}"')
 
 
-def tool_question(name: str, arguments: Mapping[str, Any]) -> Question:
-    """Returns a call of a tool."""
+def tool_request(name: str, arguments: Mapping[str, Any]) -> CallRequest:
+    """Build the request of a tool call."""
     encoded = {parameter: _plain_or_type(value) for parameter, value in arguments.items()}
-    return Question(TOOL, name, {"arguments": _without_credentials(encoded)})
+    return CallRequest(TOOL, name, {"arguments": _without_credentials(encoded)})
 
 
-def model_question(request: Any, content: bytes) -> Question:
-    """Returns an HTTP request."""
+def model_request(request: Any, content: bytes) -> CallRequest:
+    """Build the request of an HTTP call."""
     fields: dict[str, Any] = {"target": providers.target_of(request)}
     if content:
         try:
@@ -42,12 +40,12 @@ def model_question(request: Any, content: bytes) -> Question:
     elif query := without_keys(f"?{request.url.query.decode()}")[1:]:
         fields["query_sha256"] = sha256(query.encode()).hexdigest()
     model = providers.model_of(fields["target"], fields.get("body"))
-    return Question(MODEL, model or fields["target"], fields)
+    return CallRequest(MODEL, model or fields["target"], fields)
 
 
-def is_complete(question: Question) -> bool:
+def is_complete(call_request: CallRequest) -> bool:
     """Whether the request holds all of its values."""
-    return not _OMITTED.search(json.dumps(question.request))
+    return not _OMITTED.search(json.dumps(call_request.request))
 
 
 def _without_credentials(body: Any) -> Any:
@@ -57,7 +55,7 @@ def _without_credentials(body: Any) -> Any:
 def _plain_or_type(value: Any) -> Any:
     try:
         return _plain(value)
-    except Exception:  # It contains itself, or its own code fails.
+    except Exception:  # A reference cycle, or the value's own code raised.
         return f"<{type(value).__qualname__}>"
 
 

@@ -1,4 +1,4 @@
-"""Wraps tool functions, and gives the time and the random numbers of a run."""
+"""Records tool functions, the clock and random numbers."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import dataclasses
 import inspect
 import logging
 import sys
+from collections.abc import Callable, Collection, Coroutine
+from concurrent.futures import Future
 from datetime import datetime
 from functools import partial, wraps
 from random import Random
 from secrets import randbits
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 from statehouse import InvalidRequestError, StatehouseError
 from statehouse.recorder import format1
@@ -21,25 +23,19 @@ from statehouse.recorder.calls import (
     TOOL,
     TYPES,
     Call,
-    Question,
+    CallRequest,
 )
+from statehouse.recorder.digests import Digests
 from statehouse.recorder.encoding import Encoder
-from statehouse.recorder.recording import wall_clock
+from statehouse.recorder.recording import PendingCall, Recorder, wall_clock
 from statehouse.recorder.redaction import described, without_credentials, without_keys
 from statehouse.recorder.sessions import current
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine
-    from concurrent.futures import Future
-
-    from statehouse.recorder.digests import Digests
-    from statehouse.recorder.recording import Asked, Recorder
 
 Function = TypeVar("Function", bound="Callable[..., Any]")
 
 LOG: Final = logging.getLogger("statehouse.recorder")
 SEED_BITS: Final = 52
-"""An integer that every reader of JSON takes exactly."""
+"""Small enough for every JSON parser to read the seed exactly."""
 
 
 CONTEXTS: Final = {
@@ -49,7 +45,11 @@ FRAMEWORKS: Final = {"agents", "google", "langchain", "langgraph", "pydantic_ai"
 
 
 class RecordedError(StatehouseError):
-    """A tool raised an error then whose type this program has not loaded: see `type_name`."""
+    """Replays a tool's exception whose class is not imported in this process.
+
+    Attributes:
+        type_name: The qualified name of the original class.
+    """
 
     def __init__(self, message: str = "", type_name: str = "") -> None:
         super().__init__(message)
@@ -67,36 +67,45 @@ def tool(
 def tool(
     function: Any = None, *, load: Callable[[Any], Any] | None = None, ignore: Collection[str] = ()
 ) -> Any:
-    """Wraps a function, sync or async, so that its calls are part of runs; else it is as ever.
+    """Decorate a sync or async function so that its calls are recorded and replayed.
+
+    Outside a run, the function behaves as before.
 
     A recorded result is served only for arguments that are known to be equal.
 
     Args:
         function: The tool.
-        load: Rebuilds a result from its JSON, such as ``Weather.model_validate`` or ``Decimal``.
+        load: Rebuilds a result from its JSON, such as `Weather.model_validate` or `Decimal`.
         ignore: Parameters that are neither recorded nor compared, such as a connection or "self".
 
+    Returns:
+        The wrapped function, or a decorator if `function` is omitted.
+
     Raises:
-        InvalidRequestError: It is a generator, or `ignore` names a parameter that it lacks.
+        InvalidRequestError: The function is a generator, or has no parameter named in `ignore`.
     """
     if function is None:
         return partial(tool, load=load, ignore=ignore)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidRequestError(
-            f"{function.__name__} is a generator: wrap what collects its items"
+            f"{function.__name__} is a generator: wrap a function that collects its items"
         )
     wrapped = _Tool(function, load, ignore)
     if ignore and (unknown := set(ignore) - inspect.signature(wrapped.inner).parameters.keys()):
         raise InvalidRequestError(
             f"ignore={ignore!r}: {wrapped.name} has no parameter {min(unknown)!r}"
         )
-    return wrapped.awaiting() if inspect.iscoroutinefunction(function) else wrapped.blocking()
+    return wrapped.wrap_async() if inspect.iscoroutinefunction(function) else wrapped.wrap_sync()
 
 
 def now(name: str = "") -> datetime:
-    """The time, in UTC; in a replay that of the run.
+    """Read the clock, and record the result.
 
-    name: tells clocks apart that several threads or tasks read at once.
+    Args:
+        name: Distinguishes concurrent reads from several threads or tasks.
+
+    Returns:
+        The current time in UTC, or the recorded time in a replay.
     """
     recorder = current()
     if recorder is None:
@@ -105,9 +114,13 @@ def now(name: str = "") -> datetime:
 
 
 def random_numbers(name: str = "") -> Random:
-    """A new source of random numbers; in a replay it gives those of the run.
+    """Create a random number generator, and record its seed. Do not use it for secrets.
 
-    name: as for `now`. Not for secrets: its seed is recorded.
+    Args:
+        name: Distinguishes generators that several threads or tasks create concurrently.
+
+    Returns:
+        A generator that produces the same numbers in a replay.
     """
     recorder = current()
     if recorder is None:
@@ -121,62 +134,64 @@ class _Tool:
     load: Callable[[Any], Any] | None
     ignore: Collection[str] = ()
 
-    def awaiting(self) -> Callable[..., Any]:
-        call = self.blocking()
+    def wrap_async(self) -> Callable[..., Any]:
+        call = self.wrap_sync()
 
         @wraps(self.function)
-        async def run(*args: Any, **named: Any) -> Any:
-            return await call(*args, **named)
+        async def run(*args: Any, **kwargs: Any) -> Any:
+            return await call(*args, **kwargs)
 
         return run
 
-    def blocking(self) -> Callable[..., Any]:
+    def wrap_sync(self) -> Callable[..., Any]:
         @wraps(self.function)
-        def run(*args: Any, **named: Any) -> Any:
+        def run(*args: Any, **kwargs: Any) -> Any:
             recorder = current()
             if recorder is None:
-                return self.function(*args, **named)
-            asked = self.ask(recorder, args, named)
-            if isinstance(asked, Call):
-                is_awaited = "awaited" in asked.about or inspect.iscoroutinefunction(self.function)
-                return self.served(recorder, asked) if is_awaited else self.recorded(asked)
+                return self.function(*args, **kwargs)
+            pending = self.begin_call(recorder, args, kwargs)
+            if isinstance(pending, Call):
+                is_awaited = "awaited" in pending.about or inspect.iscoroutinefunction(
+                    self.function
+                )
+                return self.served(recorder, pending) if is_awaited else self.recorded(pending)
             try:
-                with asked.inside():
-                    result = self.function(*args, **named)
+                with pending.inside():
+                    result = self.function(*args, **kwargs)
             except BaseException as error:
-                recorder.wait(_failed(asked, error))
+                recorder.wait(_failed(pending, error))
                 raise
             if inspect.iscoroutine(result):
-                return self.awaited(asked, result)
-            recorder.wait(asked.end(self.response(asked, result)))
+                return self.awaited(pending, result)
+            recorder.wait(pending.end(self.response(pending, result)))
             return result
 
         return run
 
-    async def awaited(self, asked: Asked, result: Coroutine[Any, Any, Any]) -> Any:
-        """What the coroutine returns, when it is on record."""
-        recorder = asked.recorder
-        asked.note(awaited=True)
+    async def awaited(self, pending: PendingCall, result: Coroutine[Any, Any, Any]) -> Any:
+        """Await the coroutine, record its result, and return it."""
+        recorder = pending.recorder
+        pending.note(awaited=True)
         try:
-            with asked.inside():
+            with pending.inside():
                 value = await result
         except Exception as error:
-            await recorder.wait_async(_failed(asked, error))
+            await recorder.wait_async(_failed(pending, error))
             raise
         except BaseException as error:
-            _failed(asked, error)
+            _failed(pending, error)
             raise
-        await recorder.wait_async(asked.end(self.response(asked, value)))
+        await recorder.wait_async(pending.end(self.response(pending, value)))
         return value
 
     async def served(self, recorder: Recorder, call: Call) -> Any:
-        """As `recorded`, for what is awaited."""
+        """The async version of `recorded`."""
         await recorder.await_cancellation(call)
         return self.recorded(call)
 
     @property
     def inner(self) -> Any:
-        """The function itself, if `functools.partial` has filled in some of its arguments."""
+        """The function, unwrapped from any `functools.partial`."""
         function = self.function
         while isinstance(function, partial):
             function = function.func
@@ -186,61 +201,63 @@ class _Tool:
     def name(self) -> str:
         return str(getattr(self.inner, "__name__", type(self.inner).__name__))
 
-    def ask(self, recorder: Recorder, args: Any, named: Any) -> Call | Asked:
-        question, placeholders = self.question(args, named, recorder.digests)
+    def begin_call(self, recorder: Recorder, args: Any, kwargs: Any) -> Call | PendingCall:
+        call_request, placeholders = self.call_request(args, kwargs, recorder.digests)
 
-        def as_format_1() -> Question:
-            return format1.tool_question(self.name, _bound(self.function, args, named))
+        def as_format_1() -> CallRequest:
+            return format1.tool_request(self.name, _bound(self.function, args, kwargs))
 
-        return recorder.ask(question, as_format_1, placeholders=placeholders)
+        return recorder.begin_call(call_request, as_format_1, placeholders=placeholders)
 
-    def question(self, args: Any, named: Any, digests: Digests) -> tuple[Question, set[str]]:
-        """Returns the call, and the placeholders of secrets among its arguments."""
+    def call_request(
+        self, args: Any, kwargs: Any, digests: Digests
+    ) -> tuple[CallRequest, set[str]]:
+        """Return the request, and the placeholders of secrets among its arguments."""
         function = self.function
         while isinstance(function, partial):
-            args, named = (*function.args, *args), function.keywords | named
+            args, kwargs = (*function.args, *args), function.keywords | kwargs
             function = function.func
         encoder = Encoder(digests)
         arguments = {
             name: encoder.encode_argument(value, f"arguments.{name}")
-            for name, value in _bound(function, args, named).items()
+            for name, value in _bound(function, args, kwargs).items()
             if name not in self.ignore
         }
         request = {"arguments": without_credentials(arguments, digests.placeholder)}
         annotations = {TYPES: encoder.types, OPAQUE: encoder.opaque}
         request |= {name: paths for name, paths in annotations.items() if paths}
-        return Question(TOOL, self.name, request), encoder.placeholders
+        return CallRequest(TOOL, self.name, request), encoder.placeholders
 
-    def response(self, asked: Asked, result: Any) -> dict[str, Any]:
-        encoder = Encoder(asked.recorder.digests)
+    def response(self, pending: PendingCall, result: Any) -> dict[str, Any]:
+        encoder = Encoder(pending.recorder.digests)
         stored = encoder.encode(result, "result")
         if self.load is None and not _is_equal(stored, result):
             LOG.warning(
-                "%s gave %.100r: a replay gives %.100r; see load=", self.name, result, stored
+                "%s returned %.100r: a replay returns %.100r; see load=", self.name, result, stored
             )
         if encoder.has_secret or (encoder.opaque and self.load is None):
-            asked.note(incomplete=True)
+            pending.note(incomplete=True)
         return {"result": stored}
 
     def recorded(self, call: Call) -> Any:
-        """What the function returned or raised then."""
+        """Return the recorded result, or raise the recorded exception."""
         response = call.response or {}
         if "error" in response:
             raise _error(response["error"])
         return self.load(response["result"]) if self.load else response["result"]
 
 
-def _bound(function: Callable[..., Any], args: Any, named: Any) -> dict[str, Any]:
-    """The arguments by name; a framework's context is replaced by its type."""
-    given = inspect.signature(function).bind(*args, **named).arguments
+def _bound(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    """Bind the arguments by name, replacing a framework's context object with its type."""
+    arguments = inspect.signature(function).bind(*args, **kwargs).arguments
     return {
         name: f"<{type(value).__qualname__}>" if _is_context(value) else value
-        for name, value in given.items()
+        for name, value in arguments.items()
     }
 
 
 def _is_context(value: Any) -> bool:
-    """Whether a framework gives it to a tool beside what the model asked: another one each time."""
+    """Return whether the value is a framework's context object, which differs on every call."""
     if isinstance(value, dict):  # LangChain's RunnableConfig
         names = value.get("configurable")
         return isinstance(names, dict) and any(str(name).startswith("__pregel") for name in names)
@@ -251,24 +268,24 @@ def _is_context(value: Any) -> bool:
 def _is_equal(stored: Any, result: Any) -> bool:
     try:
         return bool(stored == result)
-    except Exception:  # tables and arrays compare each of their items
+    except Exception:  # Data frames and arrays compare element-wise.
         return False
 
 
-def _failed(asked: Asked, error: BaseException) -> Future[None] | None:
+def _failed(pending: PendingCall, error: BaseException) -> Future[None] | None:
     kind = type(error)
-    encode = partial(Encoder(asked.recorder.digests).encode, path="")
+    encode = partial(Encoder(pending.recorder.digests).encode, path="")
     args = [without_keys(arg) if isinstance(arg, str) else encode(arg) for arg in error.args]
     about = {"type": f"{kind.__module__}.{kind.__qualname__}", "text": without_keys(str(error))}
-    return asked.end({"error": about | {"args": args}}, described(error))
+    return pending.end({"error": about | {"args": args}}, described(error))
 
 
 def _error(about: dict[str, Any]) -> Exception:
-    """The error that was raised then. Only types that the program has loaded are made."""
+    """Rebuild a recorded exception. Only classes that are already imported are instantiated."""
     module, _, name = about["type"].rpartition(".")
     kind = getattr(sys.modules.get(module), name, None)
     if isinstance(kind, type) and issubclass(kind, Exception):
-        # Without its __init__, which may want other arguments than it handed on.
+        # Skip __init__, whose parameters may differ from the exception's args.
         error: Exception = kind.__new__(kind, *about["args"])
         error.args = tuple(about["args"])
         return error

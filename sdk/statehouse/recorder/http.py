@@ -1,7 +1,7 @@
-"""Records what provider libraries send and receive, below them: their own code reads the answers.
+"""Records provider SDKs at the HTTP transport, so that their own code parses the responses.
 
-So a replay gives the objects, streams and errors of the library that is installed now, whichever
-release recorded them. Headers are never stored, as they hold keys.
+A replay therefore produces the objects, streams and errors of the installed SDK version, whichever
+version made the recording. Request headers are never stored, because they contain API keys.
 """
 
 from __future__ import annotations
@@ -10,72 +10,77 @@ import base64
 import codecs
 import json
 import sys
+from collections.abc import AsyncIterator, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from statehouse import InvalidRequestError
 from statehouse.recorder import format1, providers
 from statehouse.recorder.calls import Call
+from statehouse.recorder.recording import PendingCall, Recorder
 from statehouse.recorder.redaction import described, without_keys
 from statehouse.recorder.sessions import current
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Mapping
-    from concurrent.futures import Future
-
-    from statehouse.recorder.recording import Asked, Recorder
 
 Client = TypeVar("Client")
 
 RETRIES: Final = "x-stainless-retry-count"
-"""How often the library has sent the request before; those of OpenAI and Anthropic say it."""
+"""The header in which OpenAI's and Anthropic's SDKs send the number of earlier attempts."""
 REQUEST_IDS: Final = ("x-request-id", "request-id")
 
 
 def wrap(client: Client) -> Client:
-    """A client of OpenAI, Anthropic or Google whose calls are part of runs; else it is as ever.
+    """Wrap a provider's client so that its calls are recorded and replayed.
 
-    Use what this returns. It shares the connections of the client it was made of. An `httpx` client
-    works, too. Raises InvalidRequestError for any other object.
+    Outside a run, the client behaves as before.
+
+    Args:
+        client: An OpenAI, Anthropic, Google or httpx client, sync or async.
+
+    Returns:
+        The client to use from now on. It shares the connections of the original.
+
+    Raises:
+        InvalidRequestError: The client is not supported.
     """
-    given: Any = client
-    if hasattr(given, "build_request"):
-        recorded: Client = _recorded_http(given)
+    original: Any = client
+    if hasattr(original, "build_request"):
+        recorded: Client = _recorded_http(original)
         return recorded
-    if hasattr(given, "_api_client"):
-        _record_google(given._api_client)
+    if hasattr(original, "_api_client"):
+        _record_google(original._api_client)
         return client
-    if hasattr(given, "_client") and hasattr(given, "copy"):
-        copied: Client = given.copy(http_client=_recorded_http(given._client))
+    if hasattr(original, "_client") and hasattr(original, "copy"):
+        copied: Client = original.copy(http_client=_recorded_http(original._client))
         return copied
     raise InvalidRequestError(
-        f"{type(client).__name__} is no client of OpenAI, Anthropic or Google, nor of httpx: wrap "
-        "the function that calls it by `tool`"
+        f"{type(client).__name__} is not an OpenAI, Anthropic, Google or httpx client: decorate "
+        "the function that calls it with `tool` instead"
     )
 
 
 def _record_google(api: Any) -> None:
-    """Google's client has no way to copy it with another HTTP client: it gets that in place."""
+    """Patch Google's client in place, because it cannot be copied with another HTTP client."""
     if not hasattr(api, "_httpx_client"):
         raise InvalidRequestError("google-genai is too old to be recorded: install 1.10 or later")
     api._httpx_client = _recorded_http(api._httpx_client)
     api._async_httpx_client = _recorded_http(api._async_httpx_client)
     if hasattr(api._http_options, "httpx_async_client"):
-        # Where aiohttp is installed it would take that, but not before a client it was given.
+        # Without an explicit client, it would use aiohttp if that is installed.
         api._http_options.httpx_async_client = api._async_httpx_client
 
 
 def _recorded_http(inner: Any) -> Any:
-    """An HTTP client of the same library that sends by the inner one."""
+    """Return a recording HTTP client of the same library, which sends through `inner`."""
     if inner is None or isinstance(
         getattr(inner, "_transport", None), _Transport | _AsyncTransport
     ):
         return inner
     library = _library_of(inner)
     is_async = isinstance(inner, library.AsyncClient)
-    made: Any = library.AsyncClient if is_async else library.Client
-    return made(
+    client_type: Any = library.AsyncClient if is_async else library.Client
+    return client_type(
         transport=_AsyncTransport(library, inner) if is_async else _Transport(library, inner),
         base_url=inner.base_url,
         headers=inner.headers,
@@ -87,16 +92,16 @@ def _recorded_http(inner: Any) -> Any:
 
 
 def _library_of(client: Any) -> Any:
-    """httpx, or httpx2: provider libraries use the one or the other."""
+    """Return the client's module: provider SDKs use either httpx or httpx2."""
     for base in type(client).__mro__:
         name = base.__module__.partition(".")[0]
         if name in ("httpx", "httpx2"):
             return sys.modules[name]
-    raise InvalidRequestError(f"{type(client).__name__} is no client of httpx")
+    raise InvalidRequestError(f"{type(client).__name__} is not an httpx client")
 
 
 class _Transport:
-    """Takes the requests of an HTTP client, and answers them by another one, or from the record."""
+    """An httpx transport that forwards requests to another client, or serves recorded responses."""
 
     def __init__(self, library: Any, inner: Any) -> None:
         self._library = library
@@ -107,19 +112,19 @@ class _Transport:
         if recorder is None:
             return self._inner.send(request, stream=True)
         content = request.read()
-        asked = _ask(recorder, request, content)
-        if isinstance(asked, Call):
-            return _served(self._library, request, asked, recorder)
-        reply = _Reply(asked)
+        pending = _begin_call(recorder, request, content)
+        if isinstance(pending, Call):
+            return _served(self._library, request, pending, recorder)
+        buffer = _ResponseBuffer(pending)
         try:
             request = _for_models(self._library, request, content, recorder.models)
             response = self._inner.send(request, stream=True)
         except BaseException as error:
-            recorder.wait(reply.end(error))
+            recorder.wait(buffer.end(error))
             raise
-        reply.begin(response)
-        stream = _stream_type(_Stream, self._library.SyncByteStream)(response, reply)
-        return _passed_on(self._library, response, stream)
+        buffer.begin(response)
+        stream = _stream_type(_Stream, self._library.SyncByteStream)(response, buffer)
+        return _decoded_response(self._library, response, stream)
 
     def close(self) -> None:
         self._inner.close()
@@ -132,7 +137,7 @@ class _Transport:
 
 
 class _AsyncTransport:
-    """As `_Transport`, for an event loop."""
+    """The async version of `_Transport`."""
 
     def __init__(self, library: Any, inner: Any) -> None:
         self._library = library
@@ -143,24 +148,24 @@ class _AsyncTransport:
         if recorder is None:
             return await self._inner.send(request, stream=True)
         content = await request.aread()
-        asked = _ask(recorder, request, content)
-        if isinstance(asked, Call):
-            if "status" not in (asked.response or {}):
-                await recorder.await_cancellation(asked)
-            return _served(self._library, request, asked, recorder)
-        reply = _Reply(asked)
+        pending = _begin_call(recorder, request, content)
+        if isinstance(pending, Call):
+            if "status" not in (pending.response or {}):
+                await recorder.await_cancellation(pending)
+            return _served(self._library, request, pending, recorder)
+        buffer = _ResponseBuffer(pending)
         try:
             request = _for_models(self._library, request, content, recorder.models)
             response = await self._inner.send(request, stream=True)
         except Exception as error:
-            await recorder.wait_async(reply.end(error))
+            await recorder.wait_async(buffer.end(error))
             raise
         except BaseException as error:
-            reply.end(error)
+            buffer.end(error)
             raise
-        reply.begin(response)
-        stream = _stream_type(_AsyncStream, self._library.AsyncByteStream)(response, reply)
-        return _passed_on(self._library, response, stream)
+        buffer.begin(response)
+        stream = _stream_type(_AsyncStream, self._library.AsyncByteStream)(response, buffer)
+        return _decoded_response(self._library, response, stream)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -172,18 +177,18 @@ class _AsyncTransport:
         await self.aclose()
 
 
-class _Reply:
-    """What has come of a response."""
+class _ResponseBuffer:
+    """Collects a response as it arrives."""
 
-    def __init__(self, asked: Asked) -> None:
-        self.recorder = asked.recorder
-        self._asked = asked
+    def __init__(self, pending: PendingCall) -> None:
+        self.recorder = pending.recorder
+        self._asked = pending
         self._response: dict[str, Any] = {}
         self._chunks: list[bytes] = []
         self._has_ended = False
 
     def begin(self, response: Any) -> None:
-        """Notes the status, and of the headers only two that hold nothing secret."""
+        """Note the status, the content type and the request id. Other headers may be secret."""
         headers = response.headers
         self._response = {
             "status": response.status_code,
@@ -198,35 +203,35 @@ class _Reply:
             self._asked.note(first_byte_ms=self._asked.elapsed_ms())
         self._chunks.append(chunk)
 
-    def leave(self) -> Future[None] | None:
-        """Records a response that the program reads no further, be it enough or by an error."""
-        # OpenAI's library reads up to this mark.
+    def abandon(self) -> Future[None] | None:
+        """Record a response that the application stopped reading."""
+        # OpenAI's SDK stops at this marker, so such a response is complete.
         if not self._has_ended and b"[DONE]" not in b"".join(self._chunks[-2:]):
             self._asked.note(left=True)
         return self.end()
 
     def end(self, error: BaseException | None = None) -> Future[None] | None:
-        """Records the response as far as it came; does nothing the second time."""
+        """Record what has arrived of the response. Later calls do nothing."""
         if self._has_ended:
             return None
         self._has_ended = True
         response = self._response
         if self._chunks:
             response |= _stored(b"".join(self._chunks), response["content_type"])
-        told = providers.error_text(response)
+        error_text = providers.error_text(response)
         if error is not None:
             kind = f"{type(error).__module__}.{type(error).__name__}"
             response["error"] = {"type": kind, "text": without_keys(str(error))}
-            told = described(error)
-        return self._asked.end(response, told)
+            error_text = described(error)
+        return self._asked.end(response, error_text)
 
 
 class _Stream:
     """The bytes of a response, which are recorded as they are read."""
 
-    def __init__(self, response: Any, reply: _Reply) -> None:
+    def __init__(self, response: Any, buffer: _ResponseBuffer) -> None:
         self._response = response
-        self._reply = reply
+        self._reply = buffer
 
     def __iter__(self) -> Iterator[bytes]:
         try:
@@ -234,27 +239,27 @@ class _Stream:
                 self._reply.add(chunk)
                 yield chunk
         except GeneratorExit:
-            self._wait(self._reply.leave())
+            self._wait(self._reply.abandon())
             raise
-        except BaseException as error:  # after Ctrl-C, too
+        except BaseException as error:  # Including KeyboardInterrupt.
             self._wait(self._reply.end(error))
             raise
         self._wait(self._reply.end())
 
     def close(self) -> None:
         self._response.close()
-        self._wait(self._reply.leave())
+        self._wait(self._reply.abandon())
 
     def _wait(self, written: Future[None] | None) -> None:
         self._reply.recorder.wait(written)
 
 
 class _AsyncStream:
-    """As `_Stream`, for an event loop."""
+    """The async version of `_Stream`."""
 
-    def __init__(self, response: Any, reply: _Reply) -> None:
+    def __init__(self, response: Any, buffer: _ResponseBuffer) -> None:
         self._response = response
-        self._reply = reply
+        self._reply = buffer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         try:
@@ -262,7 +267,7 @@ class _AsyncStream:
                 self._reply.add(chunk)
                 yield chunk
         except GeneratorExit:
-            await self._wait(self._reply.leave())
+            await self._wait(self._reply.abandon())
             raise
         except BaseException as error:
             written = self._reply.end(error)
@@ -273,14 +278,14 @@ class _AsyncStream:
 
     async def aclose(self) -> None:
         await self._response.aclose()
-        await self._wait(self._reply.leave())
+        await self._wait(self._reply.abandon())
 
     async def _wait(self, written: Future[None] | None) -> None:
         await self._reply.recorder.wait_async(written)
 
 
 class _BrokenStream:
-    """What came of a recorded response before its connection broke, or the program cancelled it."""
+    """Replays a response that was cut short by a broken connection or a cancellation."""
 
     def __init__(self, content: bytes, error: Exception, call: Call, recorder: Recorder) -> None:
         self._content = content
@@ -300,14 +305,14 @@ class _BrokenStream:
 
 @cache
 def _stream_type(ours: type, theirs: type) -> Any:
-    """Our stream as one that the HTTP library accepts."""
+    """Mix in the HTTP library's stream base class, which it checks for."""
     return type(ours.__name__, (ours, theirs), {})
 
 
-def _ask(recorder: Recorder, request: Any, content: bytes) -> Call | Asked:
-    question = providers.question_of(request, content, recorder.digests)
-    as_format_1 = partial(format1.model_question, request, content)
-    return recorder.ask(question, as_format_1, _retry(request))
+def _begin_call(recorder: Recorder, request: Any, content: bytes) -> Call | PendingCall:
+    call_request = providers.request_of(request, content, recorder.digests)
+    as_format_1 = partial(format1.model_request, request, content)
+    return recorder.begin_call(call_request, as_format_1, _retry(request))
 
 
 def _retry(request: Any) -> int:
@@ -316,15 +321,15 @@ def _retry(request: Any) -> int:
 
 
 def _for_models(library: Any, request: Any, content: bytes, models: Mapping[str, str]) -> Any:
-    """The request, to another model if the run asks another one."""
+    """Redirect the request to another model, if the run substitutes one."""
     if not models:
         return request
     try:
-        asked = json.loads(content or b"null")
+        original = json.loads(content or b"null")
     except ValueError:
         return request
-    path, body = providers.with_models(request.url.path, asked, models)
-    if (path, body) == (request.url.path, asked):
+    path, body = providers.with_models(request.url.path, original, models)
+    if (path, body) == (request.url.path, original):
         return request
     headers = [(name, value) for name, value in request.headers.items() if name != "content-length"]
     return library.Request(
@@ -336,22 +341,24 @@ def _for_models(library: Any, request: Any, content: bytes, models: Mapping[str,
     )
 
 
-def _passed_on(library: Any, response: Any, stream: Any) -> Any:
-    """The response with its bytes decoded, as they are recorded."""
-    gone = ("content-encoding", "content-length", "transfer-encoding")
-    headers = [(name, value) for name, value in response.headers.multi_items() if name not in gone]
+def _decoded_response(library: Any, response: Any, stream: Any) -> Any:
+    """Return the response with its content decoded, as it is recorded."""
+    dropped = ("content-encoding", "content-length", "transfer-encoding")
+    headers = [
+        (name, value) for name, value in response.headers.multi_items() if name not in dropped
+    ]
     return library.Response(
         response.status_code, headers=headers, stream=stream, extensions=response.extensions
     )
 
 
 def _stored(content: bytes, content_type: str) -> dict[str, Any]:
-    """The content in the form that people can read best, and that can be redacted."""
+    """Return the content in its most readable form, which can also be redacted."""
     if "json" in content_type:
         with suppress(ValueError):
             return {"body": json.loads(content)}
     try:
-        # A stream may break off within a character.
+        # A stream may end in the middle of a character.
         text = codecs.getincrementaldecoder("utf-8")().decode(content)
     except ValueError:
         text = None
@@ -362,7 +369,7 @@ def _stored(content: bytes, content_type: str) -> dict[str, Any]:
 
 
 def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
-    """The recorded response, as if it came from the provider."""
+    """Rebuild a recorded response."""
     response = call.response or {}
     content = b""
     if "body" in response:
@@ -378,10 +385,10 @@ def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
             kind = library.ConnectError
         error = kind(response["error"]["text"], request=request)
     if call.about.get("left"):
-        error = library.ReadError("the run read no further", request=request)
+        error = library.ReadError("the recorded run stopped reading here", request=request)
     if "status" not in response:
         raise error or library.ConnectError("the run recorded no response", request=request)
-    # What was tried again then was recorded, too.
+    # Disable the SDK's retries: the recording already includes their outcome.
     headers = {"content-type": response["content_type"], "x-should-retry": "false"}
     if "request_id" in response:
         headers |= dict.fromkeys(REQUEST_IDS, response["request_id"])

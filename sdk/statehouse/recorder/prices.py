@@ -1,4 +1,4 @@
-"""Computes what calls and runs cost, by a price list that the user gives; there is no other."""
+"""Computes the cost of calls and runs from the user's price list. No prices are built in."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Any, Final
 from statehouse import InvalidRequestError
 
 Prices = Mapping[str, Mapping[str, float]]
-"""For each model what a million tokens cost: `input`, `output`, and `cache_read`, `cache_write`."""
+"""Per model, the price of a million `input`, `output`, `cache_read` and `cache_write` tokens."""
 
 NAMES: Final = ("input", "output", "cache_read", "cache_write")
 
 
 def check(prices: Prices | None) -> Prices:
-    """The price list; raises InvalidRequestError for a name that would never count."""
+    """Validate and return a price list. Raises InvalidRequestError for an unknown token type."""
     for model, price in (prices or {}).items():
         if unknown := set(price) - set(NAMES):
             raise InvalidRequestError(
-                f"the price of {model} names {', '.join(sorted(unknown))}; there are "
-                f"{', '.join(NAMES)}, each for a million tokens"
+                f"unknown token type {', '.join(sorted(unknown))} in the price of {model}; use "
+                f"{', '.join(NAMES)}, each per million tokens"
             )
     return prices or {}
 
 
 def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> float | None:
-    """What the tokens cost, or None if a price for some of them is missing."""
+    """Return the cost of the tokens, or None if a price is missing."""
     price = prices.get(model)
     if price is None or tokens is None:
         return None
@@ -37,7 +37,7 @@ def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> flo
 
 
 def totals_with(totals: dict[str, Any], about: Mapping[str, Any]) -> dict[str, Any]:
-    """The totals of a run after one more call has ended."""
+    """Return a run's totals with one more finished call."""
     counts = totals.get("calls", {})
     added = {"calls": counts | {about["kind"]: counts.get(about["kind"], 0) + 1}}
     if tokens := about.get("tokens"):

@@ -1,32 +1,29 @@
-"""Reads in what models are asked and answer: the model's name, tokens, and the last text.
+"""Extracts the model name, token counts and a text preview from provider requests and responses.
 
-What OpenAI, Anthropic and Google send differs in names only. Nothing here raises on what it does
-not know: then there are no tokens, or no text.
+OpenAI, Anthropic and Google differ only in field names. An unknown shape never raises; it yields no
+tokens or no text.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
-from statehouse.recorder.calls import MODEL, Question
+from statehouse.recorder.calls import MODEL, CallRequest
+from statehouse.recorder.digests import Digests
 from statehouse.recorder.redaction import storable, without_credentials
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from statehouse.recorder.digests import Digests
 
 TEXT_MAX: Final = 200
 VERSION: Final = re.compile(r"/v\d+(alpha|beta)?\d*(?=/)")
-"""Of the provider's interface: the same library's next release may ask another one."""
+"""The API version in a path. It is stripped, because an SDK upgrade may change it."""
 BOUNDARY: Final = re.compile(r"boundary=\"?([^;\"]+)")
-"""Of the parts of a form: another one each time."""
+"""The boundary of a multipart form, which is random."""
 CLIENT_PARAMETER: Final = re.compile(rb"(key|api[-_]?key|api-version|beta)=", re.I)
-"""Query parameters that configure the provider's client, and are not part of what it asks."""
+"""Query parameters that configure the provider's client, and are not part of the request."""
 NAMED_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
-"""Google's requests name the model there."""
+"""Google puts the model name in the path."""
 INPUT_TOKENS: Final = (
     *("prompt_tokens", "input_tokens", "promptTokenCount", "toolUsePromptTokenCount"),
     *("total_input_tokens", "total_tool_use_tokens"),
@@ -37,10 +34,10 @@ OUTPUT_TOKENS: Final = (
 )
 
 
-def question_of(request: Any, content: bytes, digests: Digests) -> Question:
-    """What an HTTP request asks, without its headers and credentials.
+def request_of(request: Any, content: bytes, digests: Digests) -> CallRequest:
+    """Convert an HTTP request, dropping its headers and credentials.
 
-    Of its query, and of a body that is not JSON, there is only a digest.
+    Only a digest is kept of its query, and of a body that is not JSON.
     """
     fields: dict[str, Any] = {"target": target_of(request)}
     if content:
@@ -53,7 +50,7 @@ def question_of(request: Any, content: bytes, digests: Digests) -> Question:
     parameters = request.url.query.split(b"&")
     if query := b"&".join(part for part in parameters if not CLIENT_PARAMETER.match(part)):
         fields["query"] = digests.placeholder(query.decode("latin-1"))
-    return Question(
+    return CallRequest(
         MODEL, model_of(fields["target"], fields.get("body")) or fields["target"], fields
     )
 
@@ -72,15 +69,15 @@ def upload_of(request: Any, content: bytes) -> tuple[dict[str, Any], bytes]:
 
 
 def model_of(target: str, body: Any) -> str:
-    """The model that a request asks; "" for one that asks none."""
+    """Return the model of a request, or "" if it has none."""
     if isinstance(body, dict) and isinstance(body.get("model"), str):
         return str(body["model"])
-    found = NAMED_IN_PATH.search(target)
-    return found[0] if found else ""
+    match = NAMED_IN_PATH.search(target)
+    return match[0] if match else ""
 
 
 def with_models(target: str, body: Any, models: Mapping[str, str]) -> tuple[str, Any]:
-    """The request with other models in place of those it names."""
+    """Apply model substitutions to a request's target and body."""
     new = models.get(model_of(target, body))
     if new is None:
         return target, body
@@ -90,8 +87,8 @@ def with_models(target: str, body: Any, models: Mapping[str, str]) -> tuple[str,
 
 
 def tokens_of(response: dict[str, Any]) -> dict[str, int] | None:
-    """`input`, `output`, and where there was a cache `cache_read` and `cache_write`."""
-    told: dict[str, Any] = {}
+    """Return the `input` and `output` token counts, and any `cache_read` and `cache_write`."""
+    counts: dict[str, Any] = {}
     for item in _items(response):
         for usage in (
             _at(item, "usage"),
@@ -101,45 +98,45 @@ def tokens_of(response: dict[str, Any]) -> dict[str, int] | None:
             _at(item, "interaction", "usage"),
         ):
             if isinstance(usage, dict):
-                told |= {name: value for name, value in usage.items() if value is not None}
+                counts |= {name: value for name, value in usage.items() if value is not None}
 
     def count(*names: str) -> int:
-        return sum(value for name in names if isinstance(value := told.get(name), int))
+        return sum(value for name in names if isinstance(value := counts.get(name), int))
 
     read = count("cache_read_input_tokens", "cachedContentTokenCount", "total_cached_tokens")
     written = count("cache_creation_input_tokens")
     for details in ("prompt_tokens_details", "input_tokens_details"):
-        cached = _at(told, details, "cached_tokens")
+        cached = _at(counts, details, "cached_tokens")
         read += cached if isinstance(cached, int) else 0
-    # Anthropic counts what was cached beside the rest, all others count it in.
-    beside = count("cache_read_input_tokens", "cache_creation_input_tokens")
+    # Anthropic's input count excludes cached tokens; the other providers include them.
+    cached_separately = count("cache_read_input_tokens", "cache_creation_input_tokens")
     tokens = {
-        "input": beside + count(*INPUT_TOKENS),
+        "input": cached_separately + count(*INPUT_TOKENS),
         "output": count(*OUTPUT_TOKENS),
     }
     if not any(tokens.values()):
-        return None  # some are paid by the second
+        return None  # Some models are billed by the second.
     cache = {"cache_read": read, "cache_write": written}
     return tokens | {name: size for name, size in cache.items() if size}
 
 
-def asked_text(request: dict[str, Any]) -> str:
-    """The last thing that was said to a model, or what a tool was given."""
+def request_preview(request: dict[str, Any]) -> str:
+    """Preview the last message sent to a model, or a tool's arguments."""
     if "arguments" in request:
         return _short(json.dumps(request["arguments"], ensure_ascii=False))
     body = request.get("body")
     for name in ("messages", "input", "contents", "prompt"):
-        if said := _at(body, name):
-            return _short(_text(said[-1] if isinstance(said, list) else said))
+        if content := _at(body, name):
+            return _short(_text(content[-1] if isinstance(content, list) else content))
     return ""
 
 
-def answered_text(response: dict[str, Any]) -> str:
-    """What a model said, or the tools that it called; what a tool returned."""
+def response_preview(response: dict[str, Any]) -> str:
+    """Preview a model's text and tool calls, or a tool's result."""
     if "result" in response:
         return _short(json.dumps(response["result"], ensure_ascii=False))
     items = _items(response)
-    return _short("".join(_text(said) for item in items for said in _said(item)))
+    return _short("".join(_text(content) for item in items for content in _contents(item)))
 
 
 def _items(response: dict[str, Any]) -> list[Any]:
@@ -156,8 +153,8 @@ def _items(response: dict[str, Any]) -> list[Any]:
     return items
 
 
-def _said(item: Any) -> Iterator[Any]:
-    """Where a response, or an event of a stream, may hold text or begin to call a tool."""
+def _contents(item: Any) -> Iterator[Any]:
+    """Yield the fields of a response or stream event that may contain text or a tool call."""
     choice = _at(item, "choices", 0)
     yield _at(choice, "message") or _at(choice, "delta")
     yield _at(item, "output")
@@ -176,37 +173,37 @@ def _said(item: Any) -> Iterator[Any]:
 
 
 def error_text(response: dict[str, Any]) -> str:
-    """What the provider said of an error; "" if there was none."""
+    """Return the provider's error message, or "" if the call succeeded."""
     if response.get("status", 0) >= 400:
         body = response.get("body")
-        said = _at(body, "error", "message") or _at(body, "error") or response.get("text", "")
-        return f"{response['status']} {_short(said) if isinstance(said, str) else ''}".strip()
-    # Some errors come as an answer.
+        content = _at(body, "error", "message") or _at(body, "error") or response.get("text", "")
+        return f"{response['status']} {_short(content) if isinstance(content, str) else ''}".strip()
+    # Some errors arrive with a successful HTTP status.
     for item in _items(response):
-        for answer in (item, _at(item, "response"), _at(item, "interaction")):
-            if _at(answer, "status") == "failed":
-                return f"failed {_short(str(_at(answer, 'error', 'message') or ''))}".strip()
+        for result in (item, _at(item, "response"), _at(item, "interaction")):
+            if _at(result, "status") == "failed":
+                return f"failed {_short(str(_at(result, 'error', 'message') or ''))}".strip()
     return ""
 
 
-def _text(said: Any, levels: int = 6) -> str:
-    if isinstance(said, str):
-        return said
-    if isinstance(said, list) and levels:
-        return "".join(_text(part, levels - 1) for part in said)
-    if not isinstance(said, dict) or not levels:
+def _text(content: Any, levels: int = 6) -> str:
+    if isinstance(content, str):
+        return content
+    if isinstance(content, list) and levels:
+        return "".join(_text(part, levels - 1) for part in content)
+    if not isinstance(content, dict) or not levels:
         return ""
     for name in ("text", "content", "parts", "output", "response", "tool_calls"):
-        if text := _text(said.get(name), levels - 1):
+        if text := _text(content.get(name), levels - 1):
             return text
-    called = _at(said, "function", "name") or _at(said, "functionCall", "name")
-    if _at(said, "type") in ("tool_use", "function_call"):
-        called = _at(said, "name")
+    called = _at(content, "function", "name") or _at(content, "functionCall", "name")
+    if _at(content, "type") in ("tool_use", "function_call"):
+        called = _at(content, "name")
     return f"-> {called} " if called else ""
 
 
 def _at(node: Any, *steps: str | int) -> Any:
-    """What lies there, or None."""
+    """Follow a path through nested JSON, returning None if it does not exist."""
     for step in steps:
         if isinstance(node, dict) and isinstance(step, str):
             node = node.get(step)

@@ -1,4 +1,4 @@
-"""Records calls as events of a run, or serves them from one; what is wrapped asks here."""
+"""The core of the recorder: records each wrapped call, or serves it from an earlier run."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ import sysconfig
 import threading
 import time
 import traceback
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse import json_diff
+from statehouse import Statehouse, json_diff
 from statehouse.recorder import format1, providers
 from statehouse.recorder.calls import (
     ASKED,
@@ -27,56 +29,47 @@ from statehouse.recorder.calls import (
     MODEL,
     REDACTED,
     Call,
-    Question,
+    CallRequest,
 )
 from statehouse.recorder.digests import PLACEHOLDER, Digests, new_salt
-from statehouse.recorder.prices import cost_of, totals_with
-from statehouse.recorder.redaction import Redaction, described
+from statehouse.recorder.prices import Prices, cost_of, totals_with
+from statehouse.recorder.redaction import Redact, Redaction, described
 from statehouse.recorder.requests import Conversations
 from statehouse.recorder.runs import row_names, rows_of
-from statehouse.recorder.tape import DivergenceError
+from statehouse.recorder.tape import DivergenceError, Tape
 from statehouse.recorder.tool_calls import without_tool_credentials
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from concurrent.futures import Future
-
-    from statehouse import Statehouse
-    from statehouse.recorder.prices import Prices
-    from statehouse.recorder.redaction import Redact
-    from statehouse.recorder.tape import Tape
-    from statehouse.recorder.writer import Journal
+from statehouse.recorder.writer import RunWriter
 
 LOG: Final = logging.getLogger("statehouse.recorder")
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-GATHERING_S: Final = 0.05
-"""How long the question waits for its answer, to share the commit."""
+BATCH_WINDOW_S: Final = 0.05
+"""How long a request waits for its response, so that both share a commit."""
 CANCELLED_WITHIN_S: Final = 5.0
 VALUES_WITHIN_S: Final = 60.0
-"""Times and random numbers wait for the next call, to share its commit."""
+"""How long times and random seeds wait for the next call, to share its commit."""
 ERROR_MAX: Final = 2000
-"""Characters of an error in the rows that list calls and runs."""
+"""The maximum length of an error message in the summary rows of calls and runs."""
 
 
 within: ContextVar[int] = ContextVar("statehouse recorder: within", default=0)
-"""The number of the tool call that this code is part of, or 0."""
+"""The number of the enclosing tool call, or 0."""
 
 
 class Stop(BaseException):
-    """Ends a program that left its recorded run.
+    """Stops an application that diverged from its recorded run.
 
-    Programs and providers' libraries catch every Exception to try again; this passes them.
+    It is a BaseException because applications and provider SDKs catch Exception and retry.
     """
 
 
 def wall_clock() -> datetime:
-    """The time now."""
+    """Return the current time in UTC."""
     return EPOCH + timedelta(microseconds=time.time_ns() // 1000)
 
 
 def libraries() -> dict[str, str]:
-    """The releases of the providers' libraries that are loaded."""
+    """Return the versions of the provider SDKs that are imported."""
     modules = {"openai": "openai", "anthropic": "anthropic", "google-genai": "google.genai"}
     return {name: version(name) for name, module in modules.items() if module in sys.modules}
 
@@ -89,7 +82,7 @@ class Recorder:
         agent_id: str,
         run_id: str,
         tape: Tape,
-        journal: Journal | None = None,
+        writer: RunWriter | None = None,
         *,
         about: dict[str, Any] | None = None,
         last_number: int = 0,
@@ -99,10 +92,10 @@ class Recorder:
         earlier: Sequence[Call] = (),
     ) -> None:
         self.agent_id = agent_id
-        """The agent that has the run: its own state belongs there, too."""
+        """The agent that stores the run. The application's own state belongs there too."""
         self.run_id = run_id
         self._tape = tape
-        self._journal = journal
+        self._writer = writer
         self._about = about or {}
         self.digests = Digests(self._about.get("salt") or new_salt())
         self._number = last_number
@@ -110,7 +103,7 @@ class Recorder:
         self._redaction = Redaction(redact)
         self._served = served
         self._earlier = earlier
-        incomplete = [call for call in (*tape.left, *earlier) if "incomplete" in call.about]
+        incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.about]
         self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
         self._conversations = Conversations()
         self._lines: dict[tuple[int, int], int] = {}
@@ -118,131 +111,138 @@ class Recorder:
         self._divergence: DivergenceError | None = None
         self._is_finished = False
         self.own_client: Statehouse | None = None
-        """Is closed at the end of the run."""
+        """A client to close when the run ends."""
 
     @property
     def is_replay(self) -> bool:
         """Whether nothing is recorded."""
-        return self._journal is None
+        return self._writer is None
 
     @property
     def models(self) -> Mapping[str, str]:
-        """The models that are asked in place of those the program names."""
+        """The model substitutions of a fork, from original to replacement."""
         models: dict[str, str] = self._about.get("models", {})
         return models
 
-    def ask(
+    def begin_call(
         self,
-        question: Question,
-        as_format_1: Callable[[], Question],
+        call_request: CallRequest,
+        as_format_1: Callable[[], CallRequest],
         retry: int = 0,
         *,
         placeholders: Collection[str] = (),
-    ) -> Call | Asked:
-        """Returns the recorded answer, or the call to be made now.
+    ) -> Call | PendingCall:
+        """Return the recorded call, or a pending one if the request must be executed.
 
         Args:
-            question: What is asked, without credentials.
-            as_format_1: Builds the same question as earlier releases stored it.
-            retry: How often the provider's library has asked it before.
+            call_request: The request, without credentials.
+            as_format_1: Builds the same request as earlier releases stored it.
+            retry: How many times the provider's SDK has already sent it.
             placeholders: Those among the arguments. If one stands for a secret in a recorded
                 response, the call must not really be made.
         """
-        question = self._redacted(question)
-        format_1 = self._format_1(question, as_format_1()) if self._tape.has_format_1 else None
+        call_request = self._redacted(call_request)
+        format_1 = self._format_1(call_request, as_format_1()) if self._tape.has_format_1 else None
         with self._lock:
-            if call := self._recorded(question, retry, format_1):
+            if call := self._recorded(call_request, retry, format_1):
                 return call
             if not self._withheld.isdisjoint(placeholders):
                 self._divergence = DivergenceError(
-                    f"{question} was not called: the model passed it a secret that is not recorded."
-                    " Serve this tool from the record, or fork at the model's call before it",
-                    asked=question,
+                    f"{call_request} was not called: the model passed it a secret that is not"
+                    " recorded. Serve this tool from the recording, or fork at the preceding model"
+                    " call",
+                    request=call_request,
                 )
                 raise Stop
-            if question.kind == MODEL and self.models:
-                target, body = question.request["target"], question.request.get("body")
+            if call_request.kind == MODEL and self.models:
+                target, body = call_request.request["target"], call_request.request.get("body")
                 target, body = providers.with_models(target, body, self.models)
-                request = question.request | {"target": target, "body": body}
-                question = Question(MODEL, self.models.get(question.name, question.name), request)
-            about = self._begin(question) | {"asked": providers.asked_text(question.request)}
+                request = call_request.request | {"target": target, "body": body}
+                call_request = CallRequest(
+                    MODEL, self.models.get(call_request.name, call_request.name), request
+                )
+            about = self._begin(call_request) | {
+                "asked": providers.request_preview(call_request.request)
+            }
             if retry:
                 about["retry"] = retry
-            if self._journal:
+            if self._writer:
                 call_row, request_row, _ = row_names(self._number)
-                shortened = self._conversations.shorten(self._number, question.request)
+                shortened = self._conversations.shorten(self._number, call_request.request)
                 rows = {request_row: shortened, call_row: dict(about)}
-                self._journal.write(
-                    rows, f"asked {_name_in_reason(question)}", within_s=GATHERING_S
+                self._writer.write(
+                    rows, f"asked {_name_in_reason(call_request)}", within_s=BATCH_WINDOW_S
                 )
-            return Asked(self, self._number, question, about)
+            return PendingCall(self, self._number, call_request, about)
 
     def value(self, kind: str, name: str, make: Callable[[], Any]) -> Any:
-        """What the clock or a source of random numbers gave then, or gives now."""
-        question = Question(kind, name)
+        """Return the recorded time or seed, or create and record a new one."""
+        call_request = CallRequest(kind, name)
         with self._lock:
-            if call := self._recorded(question, 0):
+            if call := self._recorded(call_request, 0):
                 return call.about["value"]
             value = make()
-            about = self._begin(question) | {"state": DONE, "value": value}
-            if self._journal:
+            about = self._begin(call_request) | {"state": DONE, "value": value}
+            if self._writer:
                 rows = {row_names(self._number)[0]: about}
-                self._journal.write(rows, within_s=VALUES_WITHIN_S)
+                self._writer.write(rows, within_s=VALUES_WITHIN_S)
             return value
 
     def ended(
         self,
         number: int,
-        question: Question,
+        call_request: CallRequest,
         about: dict[str, Any],
         response: dict[str, Any],
     ) -> Future[None] | None:
-        """Records the end of a call."""
-        if self._journal is None:
+        """Record the end of a call."""
+        if self._writer is None:
             return None
-        if question.kind == MODEL:
+        if call_request.kind == MODEL:
             allowed = without_tool_credentials(response, self.digests.placeholder)
             if allowed != response:
                 response, about["incomplete"] = allowed, True
         response = self._redaction.of(response)
         if "error" in about:
             about["error"] = self._redaction.of(about["error"])[:ERROR_MAX]
-        about["answered"] = providers.answered_text(response)
-        if question.kind == MODEL and (tokens := providers.tokens_of(response)):
+        about["answered"] = providers.response_preview(response)
+        if call_request.kind == MODEL and (tokens := providers.tokens_of(response)):
             about["tokens"] = tokens
-            about["cost"] = cost_of(self._prices, question.name, tokens)
+            about["cost"] = cost_of(self._prices, call_request.name, tokens)
         with self._lock:
             self._about = totals_with(self._about, about)
             call_row, _, response_row = row_names(number)
             rows = {response_row: response, call_row: about, "": self._about}
-            return self._journal.write(rows, _told(question, about))
+            return self._writer.write(rows, _commit_reason(call_request, about))
 
     def wait(self, written: Future[None] | None) -> None:
-        """Returns when a call is on record; see `Journal.wait`."""
-        if self._journal and written:
-            self._journal.wait(written)
+        """Wait until a call is committed; see `RunWriter.wait`."""
+        if self._writer and written:
+            self._writer.wait(written)
 
     async def wait_async(self, written: Future[None] | None) -> None:
-        """As `wait`, on an event loop."""
-        if self._journal and written:
-            await self._journal.wait_async(written)
+        """The async version of `wait`."""
+        if self._writer and written:
+            await self._writer.wait_async(written)
 
     async def await_cancellation(self, call: Call) -> None:
-        """Waits, if the call was cancelled then, until it is cancelled again."""
+        """If the recorded call was cancelled, wait for the application to cancel it again."""
         error = (call.response or {}).get("error", {})
         if not str(error.get("type")).endswith("CancelledError"):
             return
         await asyncio.sleep(call.about["latency_ms"] / 1000 + CANCELLED_WITHIN_S)
-        told = f"call {call.number}, {call.question}, was cancelled then, and is awaited now"
-        self._divergence = DivergenceError(told, call, call.question)
+        message = (
+            f"call {call.number}, {call.call_request}, was cancelled in the recording, but not now"
+        )
+        self._divergence = DivergenceError(message, call, call.call_request)
         raise Stop
 
     def finish(self, error: BaseException | None) -> None:
-        """Ends the run as the program ended; raises the DivergenceError that stopped it."""
+        """End the run with the application's outcome. Raises the DivergenceError, if any."""
         __tracebackhide__ = True
         self._is_finished = True
-        if self._journal is None:
-            if self._divergence is None and error is None and self._tape.left:
+        if self._writer is None:
+            if self._divergence is None and error is None and self._tape.remaining:
                 self._divergence = self._tape.divergence(None)
             if self._divergence is not None:
                 raise self._divergence.with_traceback(None) from None
@@ -255,76 +255,79 @@ class Recorder:
         if left_out := self._left_out():
             ended["left_out"] = left_out
         with self._lock:
-            self._journal.write({"": self._about | ended}, f"run {ended['state']}")
-        self._journal.close()
+            self._writer.write({"": self._about | ended}, f"run {ended['state']}")
+        self._writer.close()
         if self.own_client is not None:
             self.own_client.close()
         if self._divergence is not None:
             raise self._divergence.with_traceback(None) from None
 
     def copy(self, calls: Iterable[Call]) -> None:
-        """Records calls that another run has made."""
+        """Record calls from another run."""
         for call in calls:
-            if self._journal:
-                self._journal.write(rows_of(call))
+            if self._writer:
+                self._writer.write(rows_of(call))
 
     def _left_out(self) -> list[int]:
-        """The numbers of earlier calls that neither this program made again nor a tool of it."""
-        made, left_out = set(self._tape.served), []
+        """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
+        repeated, left_out = set(self._tape.served), []
         for call in self._earlier:
-            if call.number in made or call.about.get("within") in made:
-                made.add(call.number)
+            if call.number in repeated or call.about.get("within") in repeated:
+                repeated.add(call.number)
             else:
                 left_out.append(call.number)
         return left_out
 
-    def _redacted(self, question: Question) -> Question:
-        """Applies `redact=`, and keeps a digest of each text that it changed."""
-        request = self._redaction.of(question.request)
-        if request == question.request:
-            return question
-        name = request["target"] if _is_named_by_path(question) else question.name
-        changes = json_diff(question.fields, replace(question, request=request).fields)
+    def _redacted(self, call_request: CallRequest) -> CallRequest:
+        """Apply `redact=`, and keep a digest of each string that it changed."""
+        request = self._redaction.of(call_request.request)
+        if request == call_request.request:
+            return call_request
+        name = request["target"] if _is_named_by_path(call_request) else call_request.name
+        changes = json_diff(call_request.fields, replace(call_request, request=request).fields)
         digests = {change.path: self.digests.placeholder(change.before) for change in changes}
-        return Question(question.kind, name, request | {REDACTED: digests})
+        return CallRequest(call_request.kind, name, request | {REDACTED: digests})
 
-    def _format_1(self, question: Question, format_1: Question) -> Question | None:
-        """What to compare with calls of format 1; None if they must not be served."""
-        if REDACTED in question.request or not format1.is_complete(format_1):
+    def _format_1(self, call_request: CallRequest, format_1: CallRequest) -> CallRequest | None:
+        """Return the request to compare with format 1 calls, or None if none may be served."""
+        if REDACTED in call_request.request or not format1.is_complete(format_1):
             if self._tape.is_resuming:
                 return None
             LOG.warning(
-                "%s: format 1 did not record all arguments, so some are not compared", question
+                "%s: format 1 did not record all arguments, so some are not compared", call_request
             )
         return replace(format_1, request=self._redaction.of(format_1.request))
 
     def _recorded(
-        self, question: Question, retry: int, format_1: Question | None = None
+        self, call_request: CallRequest, retry: int, format_1: CallRequest | None = None
     ) -> Call | None:
-        # What a recording has just left is ordinary code again.
+        # Code that outlives a recording runs normally; code that outlives a replay is stopped.
         if self._divergence is not None or (self._is_finished and self.is_replay):
             raise Stop
         try:
-            call = self._tape.take(question, retry, format_1)
+            call = self._tape.take(call_request, retry, format_1)
         except DivergenceError as divergence:
-            notes = self._other_releases() if question.kind == MODEL else ""
-            divergence.args = (f"{divergence}{_place()}{notes}",)
+            notes = self._version_hint() if call_request.kind == MODEL else ""
+            divergence.args = (f"{divergence}{_call_site()}{notes}",)
             self._divergence = divergence
             raise Stop from None
-        if call is None or (self._served is not None and question.kind not in self._served):
+        if call is None or (self._served is not None and call_request.kind not in self._served):
             return None
         self._tape.skip_within(call)
         return call
 
-    def _other_releases(self) -> str:
-        """What else may explain a difference: another release may send other fields."""
-        then, now = self._about.get("libraries", {}), libraries()
-        changed = [name for name in then if now.get(name, then[name]) != then[name]]
-        told = ", ".join(f"{name} {then[name]}, now {now[name]}" for name in changed)
-        return f"\n  recorded with {told}; ignore= takes fields that only this changed" * bool(told)
+    def _version_hint(self) -> str:
+        """Return a hint if a provider SDK's version changed, since it may send other fields."""
+        recorded, installed = self._about.get("libraries", {}), libraries()
+        changed = [
+            name for name in recorded if installed.get(name, recorded[name]) != recorded[name]
+        ]
+        message = ", ".join(f"{name} {recorded[name]}, now {installed[name]}" for name in changed)
+        hint = f"\n  recorded with {message}; pass fields that the upgrade changed to ignore="
+        return hint if message else ""
 
-    def _begin(self, question: Question) -> dict[str, Any]:
-        """Gives a call its number, and tells what is known of it."""
+    def _begin(self, call_request: CallRequest) -> dict[str, Any]:
+        """Number a new call, and return its initial summary."""
         self._number += 1
         try:
             task = id(asyncio.current_task())
@@ -332,47 +335,53 @@ class Recorder:
             task = 0
         line = self._lines.setdefault((threading.get_ident(), task), len(self._lines))
         asked_at = wall_clock().isoformat(timespec="microseconds")
-        about: dict[str, Any] = {"kind": question.kind, "name": question.name, "state": ASKED}
+        about: dict[str, Any] = {
+            "kind": call_request.kind,
+            "name": call_request.name,
+            "state": ASKED,
+        }
         about |= {"asked_at": asked_at, "line": line, "format": FORMAT}
         return about | ({"within": tool} if (tool := within.get()) else {})
 
 
-class Asked:
-    """A call that is being made."""
+class PendingCall:
+    """A call in flight."""
 
     def __init__(
-        self, recorder: Recorder, number: int, question: Question, about: dict[str, Any]
+        self, recorder: Recorder, number: int, call_request: CallRequest, about: dict[str, Any]
     ) -> None:
         self.recorder = recorder
-        self.question = question
+        self.call_request = call_request
         self._number = number
         self._about = about
         self._started_s = time.monotonic()
 
-    def note(self, **facts: Any) -> None:
-        """Adds facts to what is known of the call."""
-        self._about |= facts
+    def note(self, **fields: Any) -> None:
+        """Add fields to the call's summary."""
+        self._about |= fields
 
     def elapsed_ms(self) -> float:
-        """Milliseconds since it was asked."""
+        """Return the milliseconds since the call started."""
         return round((time.monotonic() - self._started_s) * 1000, 1)
 
     def end(self, response: dict[str, Any], error: str = "") -> Future[None] | None:
-        """Records the response; what it returns is for `wait` or `wait_async` of the recorder."""
+        """Record the response. Pass the result to the recorder's `wait` or `wait_async`."""
         ended: dict[str, Any] = {"state": DONE, "latency_ms": self.elapsed_ms()}
         if error:
             ended |= {"state": FAILED, "error": error}
         about = self._about | ended
         try:
-            return self.recorder.ended(self._number, self.question, about, response)
+            return self.recorder.ended(self._number, self.call_request, about, response)
         except Exception:
-            # Whatever is wrong with the record, the program must get its answer.
-            LOG.exception("call %d, %s, has no answer on record", self._number, self.question)
+            # A recording failure must not cost the application its response.
+            LOG.exception(
+                "call %d, %s: failed to record the response", self._number, self.call_request
+            )
             return None
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """Calls that are made in this block are part of this call."""
+        """Attribute the calls in this block to this call."""
         token = within.set(self._number)
         try:
             yield
@@ -380,29 +389,29 @@ class Asked:
             within.reset(token)
 
 
-def _place() -> str:
-    """Where the program's own code asks, for people."""
+def _call_site() -> str:
+    """Describe where the application's own code made the call."""
     libraries = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
     installed = (str(Path(__file__).parent), *libraries)
     for frame in reversed(traceback.extract_stack()):
         if not frame.filename.startswith(installed):
-            return f"\n  asked by {frame.name} in {frame.filename}, line {frame.lineno}"
+            return f"\n  called by {frame.name} in {frame.filename}, line {frame.lineno}"
     return ""
 
 
-def _told(question: Question, about: dict[str, Any]) -> str:
-    """The reason of the commit that records an answer."""
-    facts = [f"{about['latency_ms'] / 1000:.1f} s"]
+def _commit_reason(call_request: CallRequest, about: dict[str, Any]) -> str:
+    """Return the reason for the commit that records a response."""
+    fields = [f"{about['latency_ms'] / 1000:.1f} s"]
     if tokens := about.get("tokens"):
-        facts.insert(0, f"{tokens['input']} + {tokens['output']} tokens")
+        fields.insert(0, f"{tokens['input']} + {tokens['output']} tokens")
     verb = "answered" if about["state"] == DONE else "failed"
-    return f"{_name_in_reason(question)} {verb}: {', '.join(facts)}"
+    return f"{_name_in_reason(call_request)} {verb}: {', '.join(fields)}"
 
 
-def _is_named_by_path(question: Question) -> bool:
-    return question.name == question.request.get("target")
+def _is_named_by_path(call_request: CallRequest) -> bool:
+    return call_request.name == call_request.request.get("target")
 
 
-def _name_in_reason(question: Question) -> str:
+def _name_in_reason(call_request: CallRequest) -> str:
     """Reasons cannot be erased, and the path of a URL may hold personal data."""
-    return "HTTP request" if _is_named_by_path(question) else str(question)
+    return "HTTP request" if _is_named_by_path(call_request) else str(call_request)

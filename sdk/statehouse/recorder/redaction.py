@@ -1,4 +1,4 @@
-"""Takes out of requests and responses what must not be stored, also where a stream cuts it."""
+"""Redacts requests and responses, including secrets that are split across stream events."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statehouse.recorder.digests import PLACEHOLDER
 LOG: Final = logging.getLogger("statehouse.recorder")
 
 Redact = Callable[[str], str]
-"""Returns the text as it may be stored; the same for a text that it has returned."""
+"""Returns the text to store. It must be idempotent."""
 
 Hide = Callable[[Any], str]
 """Returns what is stored instead of a credential."""
@@ -22,7 +22,7 @@ Hide = Callable[[Any], str]
 HIDDEN: Final = "<not recorded>"
 CREDENTIALS: Final = re.compile(
     r"authorization|api[-_]?key|private[-_]?key|passw(or)?d|secret|credential"
-    # Some tokens only say where a list goes on, or where a model stops.
+    # Pagination and stop tokens are not secrets.
     r"|^(?!.*(page|next|continu|cursor|sync|stop|pad|bos|eos)).*token$",
     re.I,
 )
@@ -34,41 +34,41 @@ FIELD_NAME: Final = re.compile(r"""["']([^"'\\]{1,100})["']\s*:""")
 URL_NAMES: Final = ("url", "uri", "dsn")
 
 STREAMED: Final = frozenset({"text", "content", "arguments", "partial_json", "thinking", "delta"})
-"""The fields of a stream's events that hold pieces of a longer text."""
+"""The fields of stream events that carry fragments of a longer text."""
 
 PARTS: Final = ("type", "index", "output_index", "content_index", "thought")
-"""The fields by which events say which of several texts they go on with."""
+"""The fields that identify which text an event continues."""
 
-Place = tuple[Any, ...]
+FieldPath = tuple[Any, ...]
 
 
 def without_credentials(body: Any, hide: Hide, *, in_json_text: bool = True) -> Any:
-    """Returns what a model or a tool is given, with each credential replaced by `hide`.
+    """Return a model's or tool's input with each credential replaced by `hide`.
 
-    in_json_text: also in the arguments of tool calls that are sent as JSON text.
+    With `in_json_text`, this includes tool call arguments that are sent as JSON strings.
     """
     if isinstance(body, list):
         return [without_credentials(item, hide, in_json_text=in_json_text) for item in body]
     if not isinstance(body, dict):
         return body
-    allowed: dict[str, Any] = {}
+    redacted: dict[str, Any] = {}
     for name, value in body.items():
         holds_arguments = name == "arguments" or (name == "input" and "name" in body)
         if CREDENTIALS.search(name) and _is_plain(value):
-            allowed[name] = hide(value)
+            redacted[name] = hide(value)
         elif isinstance(value, str) and name.lower().endswith(URL_NAMES):
-            allowed[name] = without_keys(value, hide)
+            redacted[name] = without_keys(value, hide)
         elif name == "headers" and isinstance(value, dict):
-            allowed[name] = {header: hide(content) for header, content in value.items()}
+            redacted[name] = {header: hide(content) for header, content in value.items()}
         elif in_json_text and holds_arguments and isinstance(value, str):
-            allowed[name] = json_without_credentials(value, hide)
+            redacted[name] = json_without_credentials(value, hide)
         else:
-            allowed[name] = without_credentials(value, hide, in_json_text=in_json_text)
-    return allowed
+            redacted[name] = without_credentials(value, hide, in_json_text=in_json_text)
+    return redacted
 
 
 def json_without_credentials(text: str, hide: Hide) -> str:
-    """As `without_credentials`, for the JSON text of an object, which may be malformed."""
+    """Like `without_credentials`, for the JSON text of an object, which may be malformed."""
     if not text.lstrip().startswith("{"):
         return text
     try:
@@ -79,38 +79,38 @@ def json_without_credentials(text: str, hide: Hide) -> str:
             if CREDENTIALS.search(name) or name.lower().endswith((*URL_NAMES, "headers")):
                 return text[: field.end()] + hide(text[field.end() :])
         return text
-    allowed = without_credentials(parsed, hide)
+    redacted = without_credentials(parsed, hide)
     # Frameworks reformat the text, so one with a placeholder is normalized like its original.
-    if allowed == parsed and not PLACEHOLDER.search(text):
+    if redacted == parsed and not PLACEHOLDER.search(text):
         return text
-    return json.dumps(allowed, ensure_ascii=False)
+    return json.dumps(redacted, ensure_ascii=False)
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it may be a secret itself; an object under such a name describes one."""
+    """Return whether the value may be a secret itself. An object would be a secret's schema."""
     if isinstance(value, list):
         return any(map(_is_plain, value))
     return isinstance(value, str | int | float) and not isinstance(value, bool)
 
 
 def without_keys(text: str, hide: Hide = lambda _: HIDDEN) -> str:
-    """The text without the keys and passwords in its addresses."""
+    """Hide the API keys and passwords in any URLs in the text."""
 
-    def hidden(found: re.Match[str]) -> str:
-        return found[1] + hide(found[0].removeprefix(found[1]))
+    def hidden(match: re.Match[str]) -> str:
+        return match[1] + hide(match[0].removeprefix(match[1]))
 
     return PASSWORD_IN_URL.sub(hidden, KEY_IN_URL.sub(hidden, text))
 
 
 def described(error: BaseException) -> str:
-    """What a list of calls says of an error."""
+    """Describe an exception without the credentials in its URLs."""
     return f"{type(error).__name__}: {without_keys(str(error))}"
 
 
 def storable(text: str) -> str:
-    """The text with a replacement character for each half of a surrogate pair that is alone.
+    """Replace lone surrogates with the replacement character.
 
-    Such halves come from names of files and from streams that cut an emoji in two.
+    They come from file names, and from streams that cut an emoji in half.
     """
     try:
         text.encode()
@@ -120,7 +120,7 @@ def storable(text: str) -> str:
 
 
 def _redacted(redact: Redact, text: str) -> str:
-    """What may be stored of the text: nothing, if the function fails."""
+    """Apply the user's function. If it raises, nothing of the text is stored."""
     try:
         return redact(text)
     except Exception:
@@ -129,13 +129,13 @@ def _redacted(redact: Redact, text: str) -> str:
 
 
 class Redaction:
-    """Hands every text that would be stored to the user's function, if there is one."""
+    """Applies the user's `redact` function, if any, to every string that would be stored."""
 
     def __init__(self, redact: Redact | None) -> None:
         self._redact = partial(_redacted, redact) if redact else None
 
     def of(self, value: Any) -> Any:
-        """The value as it may be stored. Names of fields stay."""
+        """Return the redacted value. Field names are not redacted."""
         if isinstance(value, str):
             return storable(self._redact(value) if self._redact else value)
         if isinstance(value, list):
@@ -150,9 +150,9 @@ class Redaction:
         return value
 
     def _stream(self, text: str) -> str:
-        """A stream of events, whose pieces are looked at together.
+        """Redact an event stream, joining the fragments of each text first.
 
-        A text that the function changes stands in its first piece; the others are left empty.
+        A changed text is stored in its first fragment, and the others are emptied.
         """
         lines = text.split("\n")
         events: dict[int, Any] = {}
@@ -164,15 +164,15 @@ class Redaction:
                     continue
         if not events:
             return str(self.of(text))
-        pieces: dict[Place, list[tuple[Any, Any]]] = {}
+        fragments: dict[FieldPath, list[tuple[Any, Any]]] = {}
         for event in events.values():
-            _collect(event, (), pieces)
-        for piece in pieces.values():
-            whole = "".join(holder[name] for holder, name in piece)
-            allowed = self.of(whole)
-            if allowed != whole:
-                for holder, name in piece:
-                    holder[name], allowed = allowed, ""
+            _collect(event, (), fragments)
+        for group in fragments.values():
+            whole = "".join(holder[name] for holder, name in group)
+            redacted = self.of(whole)
+            if redacted != whole:
+                for holder, name in group:
+                    holder[name], redacted = redacted, ""
         for number, event in events.items():
             lines[number] = "data: " + json.dumps(self.of(event), ensure_ascii=False)
         others = (number for number in range(len(lines)) if number not in events)
@@ -181,19 +181,19 @@ class Redaction:
         return "\n".join(lines)
 
 
-def _collect(node: Any, place: Place, pieces: dict[Place, list[tuple[Any, Any]]]) -> None:
-    """Finds the texts that may be pieces, each with the object or list that holds it."""
+def _collect(node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[Any, Any]]]) -> None:
+    """Collect the string fragments, each with the object or list that contains it."""
     if isinstance(node, dict):
         fields: Any = node.items()
-        # OpenAI names the type of a tool call only in its first piece.
+        # OpenAI sends the type of a tool call only in its first fragment.
         parts = (node.get(name) for name in PARTS)
-        place = (*place, *(None if part == "function" else part for part in parts))
+        path = (*path, *(None if part == "function" else part for part in parts))
     elif isinstance(node, list):
         fields = enumerate(node)
     else:
         return
     for name, value in fields:
         if isinstance(value, str) and name in STREAMED:
-            pieces.setdefault((*place, name), []).append((node, name))
+            fragments.setdefault((*path, name), []).append((node, name))
         else:
-            _collect(value, (*place, name), pieces)
+            _collect(value, (*path, name), fragments)

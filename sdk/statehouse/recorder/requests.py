@@ -1,4 +1,4 @@
-"""Stores of a request what is new: conversations repeat all that was said before."""
+"""Delta-encodes requests, because each request in a conversation repeats all earlier messages."""
 
 from __future__ import annotations
 
@@ -8,31 +8,32 @@ from hashlib import blake2b
 from typing import Any, Final
 
 RECENT: Final = 8
-"""How many requests are compared: agents may hold several conversations at once."""
+"""The number of earlier requests to compare with: conversations may be interleaved."""
 TEXT_MIN: Final = 100
-"""Shorter texts are stored again."""
+"""Shorter strings are not deduplicated."""
 
 
 class Conversations:
-    """Remembers the last requests by their marks, to store the next ones by what they add."""
+    """Keeps hashes of recent requests, so that the next ones can be stored as deltas."""
 
     def __init__(self) -> None:
         self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=RECENT)
 
     def shorten(self, number: int, request: dict[str, Any]) -> dict[str, Any]:
-        """The row for a request; `restore` makes the request of it again."""
+        """Return the row to store for a request. `restore` reverses this."""
         body = request.get("body")
         if not isinstance(body, dict):
             return request
         base, keep = 0, dict[str, int]()
-        marks = {name: _marks(value) for name, value in body.items()}
+        hashes = {name: _hashes(value) for name, value in body.items()}
         for earlier, other in self._recent:
             kept = {
-                name: _kept(value, marks[name], other.get(name)) for name, value in body.items()
+                name: _common_length(value, hashes[name], other.get(name))
+                for name, value in body.items()
             }
             if sum(kept.values()) >= max(sum(keep.values()), 1):
                 base, keep = earlier, {name: size for name, size in kept.items() if size}
-        self._recent.append((number, marks))
+        self._recent.append((number, hashes))
         if not keep:
             return request
         rest = {
@@ -42,7 +43,7 @@ class Conversations:
 
 
 def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """The request of a row; `requests` has the restored ones of earlier calls."""
+    """Rebuild the request in a row, given the restored requests of earlier calls."""
     if "base" not in row:
         return row
     base = requests[row["base"]["call"]]["body"]
@@ -54,25 +55,25 @@ def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[st
     return {name: value for name, value in row.items() if name != "base"} | {"body": body}
 
 
-def _marks(value: Any) -> bytes | list[bytes] | None:
-    """What is compared of a field: hashes, as requests are long and each meets several others."""
+def _hashes(value: Any) -> bytes | list[bytes] | None:
+    """Hash a field for comparison: requests are long, and each is compared with several."""
     if isinstance(value, list):
-        return list(map(_mark, value))
-    return _mark(value) if isinstance(value, str) and len(value) >= TEXT_MIN else None
+        return list(map(_hash, value))
+    return _hash(value) if isinstance(value, str) and len(value) >= TEXT_MIN else None
 
 
-def _mark(item: Any) -> bytes:
-    # The text tells 1 from true and 1.0, which Python takes for equal.
+def _hash(item: Any) -> bytes:
+    # Hash the JSON text, because Python treats 1, 1.0 and True as equal.
     return blake2b(json.dumps(item).encode(), digest_size=16).digest()
 
 
-def _kept(value: Any, marks: Any, other: Any) -> int:
-    """How many items both lists begin with; of a text all characters or none."""
-    if isinstance(marks, bytes):
-        return len(value) if marks == other else 0
-    if not (isinstance(marks, list) and isinstance(other, list)):
+def _common_length(value: Any, hashes: Any, other: Any) -> int:
+    """Return the length of the common prefix of two lists. Strings match entirely or not at all."""
+    if isinstance(hashes, bytes):
+        return len(value) if hashes == other else 0
+    if not (isinstance(hashes, list) and isinstance(other, list)):
         return 0
-    for place, (one, two) in enumerate(zip(marks, other, strict=False)):
-        if one != two:
-            return place
-    return min(len(marks), len(other))
+    for index, (left, right) in enumerate(zip(hashes, other, strict=False)):
+        if left != right:
+            return index
+    return min(len(hashes), len(other))

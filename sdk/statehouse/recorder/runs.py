@@ -1,48 +1,47 @@
-"""Reads recorded runs from the cluster, and keeps them in files for tests."""
+"""Loads recorded runs from the cluster, and saves them to files for tests."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
+from datetime import datetime
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 from urllib.parse import quote
 
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
 from statehouse.recorder.calls import FORMAT, Call
+from statehouse.recorder.connection import connect
 from statehouse.recorder.prices import Prices, check, cost_of, totals_with
 from statehouse.recorder.requests import Conversations, restore
-from statehouse.recorder.writer import Journal, Rows
+from statehouse.recorder.writer import Rows, RunWriter
 
-if TYPE_CHECKING:
-    from datetime import datetime
-
-CALLS_AT_ONCE: Final = 500
-STEM_MAX: Final = 900
-"""A key has 1,024 bytes, and those of a call's parts are the longest."""
+CALL_BATCH_SIZE: Final = 500
+RUN_KEY_MAX: Final = 900
+"""A key is limited to 1,024 bytes, and the keys of a call's parts add the longest suffix."""
 
 
 def new_run_id(began_at: datetime) -> str:
-    """A name that no other run has: a run with the name of another one would go on with that."""
+    """Generate a unique run id. Reusing an id would resume the other run."""
     return f"{began_at:%Y-%m-%d %H:%M:%S} {token_hex(6)}"
 
 
-def stem_of(run_id: str) -> str:
-    """The key of a run; those of its calls go on behind it."""
-    stem = f"runs/{quote(run_id, safe=' :@+,=')}"
-    if not run_id or len(stem) > STEM_MAX:
-        raise InvalidRequestError(f"{run_id!r:.50} is no id of a run: it is empty or too long")
-    return stem
+def key_of_run(run_id: str) -> str:
+    """Return the key of a run, which is also the prefix of its calls' keys."""
+    run_key = f"runs/{quote(run_id, safe=' :@+,=')}"
+    if not run_id or len(run_key) > RUN_KEY_MAX:
+        raise InvalidRequestError(f"{run_id!r:.50} is not a valid run id: it is empty or too long")
+    return run_key
 
 
 def row_names(number: int) -> tuple[str, str, str]:
-    """What the keys of a call, its request and its response have behind that of the run."""
+    """Return the key suffixes of a call's summary, request and response."""
     return f"/calls/{number:06}", f"/requests/{number:06}", f"/responses/{number:06}"
 
 
 def rows_of(call: Call) -> Rows:
-    """What is stored of a call."""
+    """Return the rows that store a call."""
     about, request, response = row_names(call.number)
     rows: Rows = {about: call.about}
     if call.request:
@@ -54,40 +53,72 @@ def rows_of(call: Call) -> Rows:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A recorded run. Its text lists the calls; docs/recorder.md says what `about` holds."""
+    """A recorded run. Printing it lists its calls.
+
+    Attributes:
+        agent_id: The agent that stores the run.
+        run_id: The run's id.
+        about: Its state, timestamps and totals; see docs/recorder.md.
+        calls: All its calls in order, including those of earlier attempts.
+    """
 
     agent_id: str
     run_id: str
     about: dict[str, Any]
     calls: tuple[Call, ...]
     commit_ts: int = 0
-    """Of the last commit that changed its totals; 0 for a run from a file."""
+    """The last commit that changed its totals; 0 for a run from a file."""
 
     @classmethod
-    def load(cls, agent_id: str, run_id: str, client: Statehouse | None = None) -> Self:
-        """Reads a run from the cluster; without a client, from that of `Statehouse()`.
+    def load(cls, agent_id: str, run_id: str, client: Statehouse | str | None = None) -> Self:
+        """Read a run from the cluster.
 
-        Raises NotFoundError.
+        Args:
+            agent_id: The agent that stores the run.
+            run_id: The run's id.
+            client: A client or a URL. Defaults to `Statehouse()`.
+
+        Returns:
+            The run.
+
+        Raises:
+            NotFoundError: The run does not exist, or parts of it were erased or trimmed.
         """
-        if client is None:
-            with Statehouse() as own:
-                return cls.load(agent_id, run_id, own)
         run = cls.find(agent_id, run_id, client)
         if run is None:
             raise NotFoundError(f"agent {agent_id!r} has no recorded run {run_id!r}")
         return run
 
     @classmethod
-    def find(cls, agent_id: str, run_id: str, client: Statehouse) -> Self | None:
-        """Reads a run from the cluster, or gives None. Raises NotFoundError if parts are gone."""
-        stem = stem_of(run_id)
-        head, rest = client.read(Get(agent_id, stem), Scan(agent_id, f"{stem}/"), verified=True)
-        rows = {row.key.removeprefix(stem): row.value for row in rest if not row.erased}
+    def find(
+        cls, agent_id: str, run_id: str, client: Statehouse | str | None = None
+    ) -> Self | None:
+        """Read a run from the cluster, if it exists.
+
+        Args:
+            agent_id: The agent that stores the run.
+            run_id: The run's id.
+            client: A client or a URL. Defaults to `Statehouse()`.
+
+        Returns:
+            The run, or None.
+
+        Raises:
+            NotFoundError: Parts of the run were erased or trimmed.
+        """
+        if not isinstance(client, Statehouse):
+            with connect(client) as own:
+                return cls.find(agent_id, run_id, own)
+        run_key = key_of_run(run_id)
+        head, rest = client.read(
+            Get(agent_id, run_key), Scan(agent_id, f"{run_key}/"), verified=True
+        )
+        rows = {row.key.removeprefix(run_key): row.value for row in rest if not row.erased}
         if not head.exists:
             if any(key.startswith("/calls/") for key in rows):
                 raise NotFoundError(
-                    f"key {stem!r} of agent {agent_id!r} was deleted or erased, but not the calls "
-                    f"of that run: erase the prefix {stem + '/'!r} too, or use another run id"
+                    f"key {run_key!r} of agent {agent_id!r} was deleted or erased, but not the "
+                    f"run's calls: erase the prefix {run_key + '/'!r} too, or use another run id"
                 )
             return None
         _check_format(head.value, f"run {run_id!r}")
@@ -95,14 +126,28 @@ class Run:
 
     @classmethod
     def read(cls, path: Path | str) -> Self:
-        """Reads a run from a file that `save` wrote."""
+        """Read a run from a file.
+
+        Args:
+            path: A file that `save` wrote.
+
+        Returns:
+            The run.
+
+        Raises:
+            InvalidRequestError: A newer release wrote the file.
+        """
         stored = json.loads(Path(path).read_text("utf-8"))
         rows = stored["rows"]
         _check_format(rows[""], str(path))
         return cls(stored["agent_id"], stored["run_id"], rows.pop(""), _calls(rows))
 
     def save(self, path: Path | str) -> None:
-        """Writes the run to a file, to be replayed without a cluster."""
+        """Write the run to a JSON file, so that it can be replayed without a cluster.
+
+        Args:
+            path: The file, which is overwritten.
+        """
         conversations = Conversations()
         rows: Rows = {"": self.about}
         for call in self.calls:
@@ -112,12 +157,26 @@ class Run:
         Path(path).write_text(json.dumps(stored, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
     def made(self) -> list[Call]:
-        """The calls as the program made them when it last began, without those of earlier tries."""
+        """List the calls of the latest attempt.
+
+        Returns:
+            The calls in order, without those that only earlier attempts made.
+        """
         left_out = set(self.about.get("left_out", ()))
         return [call for call in self.calls if call.number not in left_out]
 
     def cost(self, prices: Prices | None = None) -> float | None:
-        """What the models cost by these prices, or by those known then; None if one has none."""
+        """Compute the cost of the run's model calls.
+
+        Args:
+            prices: A price list as for `record`. Defaults to the costs that were recorded.
+
+        Returns:
+            The total in the currency of the prices, or None if a price is missing.
+
+        Raises:
+            InvalidRequestError: The price list has an unknown token type.
+        """
         models = [call for call in self.calls if "tokens" in call.about]
         costs = [
             call.about.get("cost")
@@ -127,45 +186,56 @@ class Run:
         ]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
 
-    def correct(self, prices: Prices, client: Statehouse) -> Run:
-        """Records what the run costs by a corrected price list; returns it so.
+    def correct(self, prices: Prices, client: Statehouse | str | None = None) -> Run:
+        """Recompute and store the run's costs from a corrected price list.
 
-        Raises ConflictError if the run went on since it was read.
+        Args:
+            prices: A price list as for `record`.
+            client: A client or a URL. Defaults to `Statehouse()`.
+
+        Returns:
+            The updated run.
+
+        Raises:
+            ConflictError: The run has changed since it was loaded.
         """
+        if not isinstance(client, Statehouse):
+            with connect(client) as own:
+                return self.correct(prices, own)
         calls: list[Call] = []
-        nothing: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
-        about = self.about | nothing
+        zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
+        about = self.about | zero_totals
         for call in self.calls:
             if tokens := call.about.get("tokens"):
                 cost = cost_of(check(prices), call.about["name"], tokens)
                 call = replace(call, about=call.about | {"cost": cost})
             about = totals_with(about, call.about) if call.response is not None else about
             calls.append(call)
-        stem = stem_of(self.run_id)
-        journal = Journal(client, self.agent_id, self.run_id, stem, since=self.commit_ts)
+        run_key = key_of_run(self.run_id)
+        writer = RunWriter(client, self.agent_id, self.run_id, run_key, since=self.commit_ts)
         changed = [new for new, old in zip(calls, self.calls, strict=True) if new != old]
-        for start in range(0, len(changed), CALLS_AT_ONCE):
+        for start in range(0, len(changed), CALL_BATCH_SIZE):
             rows = {
-                row_names(call.number)[0]: call.about for call in changed[start:][:CALLS_AT_ONCE]
+                row_names(call.number)[0]: call.about for call in changed[start:][:CALL_BATCH_SIZE]
             }
-            journal.commit(rows | {"": about}, "prices corrected")
+            writer.commit(rows | {"": about}, "prices corrected")
         return self.load(self.agent_id, self.run_id, client)
 
     def __str__(self) -> str:
         about = self.about
-        facts = [f"run {self.run_id} of agent {self.agent_id}: {about['state']}"]
+        summary = [f"run {self.run_id} of agent {self.agent_id}: {about['state']}"]
         if "error" in about:
-            facts.append(about["error"])
-        return "\n".join([", ".join(facts), *map(str, self.calls)])
+            summary.append(about["error"])
+        return "\n".join([", ".join(summary), *map(str, self.calls)])
 
 
 def _check_format(about: dict[str, Any], source: str) -> None:
     if about["format"] > FORMAT:
-        raise InvalidRequestError(f"{source}: a later release wrote this run; use that one")
+        raise InvalidRequestError(f"{source}: a newer release wrote this run; upgrade to read it")
 
 
 def _calls(rows: Rows) -> tuple[Call, ...]:
-    """The calls of a run, in order, from the rows behind its key."""
+    """Assemble a run's calls, in order, from its rows."""
     calls = []
     requests: dict[int, dict[str, Any]] = {}
     for key in sorted(rows):
@@ -175,20 +245,20 @@ def _calls(rows: Rows) -> tuple[Call, ...]:
         about, request, response = row_names(number)
         try:
             if request in rows:
-                requests[number] = restore(_whole(rows, request), requests)
-            answer = _whole(rows, response) if response in rows else None
+                requests[number] = restore(_reassemble(rows, request), requests)
+            stored_response = _reassemble(rows, response) if response in rows else None
         except KeyError as error:
-            raise NotFoundError(f"{key[1:]}: a part of it is no longer kept: {error}") from None
-        calls.append(Call(number, rows[about], requests.get(number, {}), answer))
+            raise NotFoundError(f"{key[1:]}: a part was erased or trimmed: {error}") from None
+        calls.append(Call(number, rows[about], requests.get(number, {}), stored_response))
     return tuple(calls)
 
 
-def _whole(rows: Rows, key: str) -> dict[str, Any]:
-    """The value of a row, put together if it was cut."""
+def _reassemble(rows: Rows, key: str) -> dict[str, Any]:
+    """Return a row's value, reassembled if it was split into parts."""
     value: dict[str, Any] = rows[key]
     if "parts" not in value:
         return value
-    _, folder, number = key.split("/")
-    names = [f"/parts/{number}/{folder}/{part:04}" for part in range(value["parts"])]
+    _, kind, number = key.split("/")
+    names = [f"/parts/{number}/{kind}/{part:04}" for part in range(value["parts"])]
     joined: dict[str, Any] = json.loads(b"".join(rows[name] for name in names))
     return joined

@@ -1,42 +1,43 @@
-"""Begins and ends what is recorded or replayed, and knows which run a call belongs to."""
+"""Starts and ends recordings and replays, and tracks which run the current code belongs to."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import cache, partial, wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from pathlib import Path
 from secrets import token_hex
 from threading import Thread
 from types import MethodType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
-from statehouse import ConflictError, InvalidRequestError, NotFoundError, Statehouse
-from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL
+from statehouse import (
+    Claim,
+    ConflictError,
+    InvalidRequestError,
+    NotFoundError,
+    Statehouse,
+    Transaction,
+)
+from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
+from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt
-from statehouse.recorder.prices import check, totals_with
+from statehouse.recorder.prices import Prices, check, totals_with
 from statehouse.recorder.recording import (
     Recorder,
     libraries,
     wall_clock,
     within,
 )
-from statehouse.recorder.runs import Run, new_run_id, row_names, stem_of
+from statehouse.recorder.redaction import Redact
+from statehouse.recorder.runs import Run, key_of_run, new_run_id, row_names
 from statehouse.recorder.tape import Tape, without_retries
-from statehouse.recorder.writer import Journal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-    from contextvars import Token
-    from pathlib import Path
-
-    from statehouse import Claim, Transaction
-    from statehouse.recorder.calls import Call
-    from statehouse.recorder.prices import Prices
-    from statehouse.recorder.redaction import Redact
+from statehouse.recorder.writer import RunWriter
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -44,36 +45,36 @@ Result = TypeVar("Result")
 _here: ContextVar[Recorder | None] = ContextVar("statehouse recorder", default=None)
 _open: list[Recorder] = []
 if hasattr(os, "register_at_fork"):
-    # The thread that writes the record stays with the parent.
+    # A forked child does not inherit the writer threads.
     os.register_at_fork(after_in_child=_open.clear)
 
 
 def current() -> Recorder | None:
-    """The recorder of the block that this code runs in, or that started its task or thread.
+    """Return the recorder of the enclosing block, or of the one that started this task or thread.
 
-    While a run is replayed, it has all other calls, too: none may reach a model by accident.
+    An active replay also captures all other calls, so that none reaches a model by accident.
     """
     recorder = _here.get()
-    # What outlives its block is ordinary code again, but a replay never becomes real.
+    # Code that outlives a recording runs normally, but a replay never makes real calls.
     if recorder is not None and (recorder.is_replay or recorder in _open):
         return recorder
     replays = [other for other in _open if other.is_replay]
     if len(replays) > 1:
         raise InvalidRequestError(
-            "several runs are replayed, and this code belongs to none: start it by "
+            "several replays are active, and this code belongs to none of them: start it with "
             "contextvars.copy_context().run"
         )
     return replays[0] if replays else None
 
 
-def _carried(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
-    """The function as part of the run, and of the tool, that this code is part of."""
+def _bind_to_run(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+    """Bind a function to the current run and tool call."""
     recorder, call = _here.get(), within.get()
 
-    def run(*args: Arguments.args, **named: Arguments.kwargs) -> Result:
+    def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         here, inside = _here.set(recorder), within.set(call)
         try:
-            return function(*args, **named)
+            return function(*args, **kwargs)
         finally:
             within.reset(inside)
             _here.reset(here)
@@ -82,41 +83,44 @@ def _carried(function: Callable[Arguments, Result]) -> Callable[Arguments, Resul
 
 
 @cache
-def _follow_threads() -> None:
-    """Lets threads belong to the run that starts them, as tasks do by themselves."""
+def _patch_threads() -> None:
+    """Make threads inherit the run that starts them, as asyncio tasks do.
+
+    This patches `Thread.start` and `ThreadPoolExecutor.submit`, once and for the whole process.
+    """
     start: Any = Thread.start
     submit: Any = ThreadPoolExecutor.submit
 
     @wraps(start)
-    def start_here(thread: Thread) -> None:
+    def start_in_run(thread: Thread) -> None:
         if _here.get() is not None:
-            run = _carried(thread.run)
-            # A method as before: Sentry calls its function with the thread.
+            run = _bind_to_run(thread.run)
+            # Keep it a bound method: Sentry calls the underlying function with the thread.
             method = MethodType(lambda _: run(), thread)
             thread.run = method  # type: ignore[method-assign]  # replaced on purpose
         start(thread)
 
     @wraps(submit)
-    def submit_here(pool: Any, function: Any, /, *args: Any, **named: Any) -> Any:
+    def submit_in_run(pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         if _here.get() is None:
-            return submit(pool, function, *args, **named)
-        function = _carried(function)
-        # The thread that a pool may start now works for others, too.
+            return submit(pool, function, *args, **kwargs)
+        function = _bind_to_run(function)
+        # A worker thread that the pool starts now is shared, so it must not inherit the run.
         token = _here.set(None)
         try:
-            return submit(pool, function, *args, **named)
+            return submit(pool, function, *args, **kwargs)
         finally:
             _here.reset(token)
 
-    Thread.start = start_here  # type: ignore[method-assign, assignment]  # likewise
-    ThreadPoolExecutor.submit = submit_here  # type: ignore[method-assign]  # likewise
+    Thread.start = start_in_run  # type: ignore[method-assign, assignment]  # likewise
+    ThreadPoolExecutor.submit = submit_in_run  # type: ignore[method-assign]  # likewise
 
 
 class Session:
-    """A `with` or `async with` block that is recorded or replayed; also a decorator.
+    """A context manager, sync or async, that records or replays its block. Also a decorator.
 
-    joins: within another block it only adds to that one, so a program that records itself can be
-    replayed and forked.
+    With `joins`, a nested block becomes part of the outer one, so that an application that records
+    itself can be replayed and forked.
     """
 
     def __init__(self, start: Callable[[], Recorder], *, joins: bool = False) -> None:
@@ -128,7 +132,7 @@ class Session:
         return self._outer() or self._enter(self._start())
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        __tracebackhide__ = True  # pytest shows what differs, and none of this
+        __tracebackhide__ = True  # Hide this frame in pytest's report of a divergence.
         if recorder := self._leave():
             recorder.finish(error)
 
@@ -141,7 +145,7 @@ class Session:
             await asyncio.to_thread(recorder.finish, error)
 
     def __call__(self, function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
-        """The function, each call of which is such a block. Raises InvalidRequestError."""
+        """Run each call of a function in its own block. Raises InvalidRequestError."""
         if isgeneratorfunction(function) or isasyncgenfunction(function):
             raise InvalidRequestError(
                 f"{function.__name__} is a generator, which runs after the block has ended: use"
@@ -150,18 +154,18 @@ class Session:
         if iscoroutinefunction(function):
 
             @wraps(function)
-            async def run_async(*args: Arguments.args, **named: Arguments.kwargs) -> Any:
+            async def run_async(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Any:
                 __tracebackhide__ = True
                 async with Session(self._start, joins=self._joins):
-                    return await function(*args, **named)
+                    return await function(*args, **kwargs)
 
             return run_async  # type: ignore[return-value]  # Result is a coroutine here
 
         @wraps(function)
-        def run(*args: Arguments.args, **named: Arguments.kwargs) -> Result:
+        def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
             __tracebackhide__ = True
             with Session(self._start, joins=self._joins):
-                return function(*args, **named)
+                return function(*args, **kwargs)
 
         return run
 
@@ -173,7 +177,7 @@ class Session:
         return outer
 
     def _enter(self, recorder: Recorder) -> Recorder:
-        _follow_threads()
+        _patch_threads()
         _open.append(recorder)
         self._entered.append((recorder, _here.set(recorder)))
         return recorder
@@ -183,9 +187,9 @@ class Session:
         if entered is None:
             return None
         recorder, token = entered
-        if recorder not in _open:  # that of the process this one was forked from
+        if recorder not in _open:  # Inherited from the parent process.
             return None
-        # The fixtures of some test frameworks end in another context than they began in.
+        # Some test frameworks tear down a fixture in a different context than they set it up in.
         with suppress(ValueError):
             _here.reset(token)
         _open.remove(recorder)
@@ -196,20 +200,32 @@ def record(
     agent_id: str,
     run_id: str | None = None,
     *,
-    client: Statehouse | None = None,
+    client: Statehouse | str | None = None,
     claim: Claim | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
-    """Records what the block asks of wrapped clients and functions, as a run of the agent.
+    """Record a block's calls to wrapped clients and tools as a run of an agent.
 
-    Within another block of this module it adds to that one, and nothing below counts.
-    run_id: left out, a new one that begins with the time. If that run failed or broke off, it goes
-    on: what was answered then is not asked again. Raises InvalidRequestError if it is complete.
-    client: left out, one is made as `Statehouse()` does. claim: if the agent has one owner.
-    prices: for each model what a million tokens cost, such as {"gpt-5": {"input": 1.25, "output":
-    10, "cache_read": 0.125}}. redact: gets every text that would be stored, and returns what may
-    be.
+    Inside another `record`, `replay` or `fork` block, the calls become part of that block and the
+    arguments are ignored. The first block in a process patches `Thread.start` and
+    `ThreadPoolExecutor.submit`, so that threads inherit the run.
+
+    Args:
+        agent_id: The agent that stores the run.
+        run_id: Defaults to a new id that starts with the time. If this run failed or was
+            interrupted, it is resumed: calls that succeeded are served from the recording.
+        client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
+        claim: The claim on the agent, if it has a single writer.
+        prices: Per model, the price of a million tokens, such as
+            `{"gpt-5": {"input": 1.25, "output": 10, "cache_read": 0.125}}`.
+        redact: Receives every string that would be stored, and returns the string to store.
+
+    Returns:
+        A context manager for `with` or `async with`, which is also a decorator.
+
+    Raises:
+        InvalidRequestError: The prices are invalid or, on entry, the run is already complete.
     """
     options = {"claim": claim, "prices": check(prices), "redact": redact}
     start = partial(_start_recording, agent_id, run_id, options)
@@ -223,13 +239,22 @@ def replay(
     ignore: Sequence[str] = (),
     redact: Redact | None = None,
 ) -> Session:
-    """Runs the block on what a run recorded: no model is asked, and no tool called.
+    """Run a block against a recording, without calling models or tools.
 
-    run: a `Run`, or a file that `Run.save` wrote. Raises DivergenceError where the block asks
-    otherwise than the run did, and if it ends before the run. ignore: fields of requests that may
-    differ, such as "metadata" or "messages[].id". redact: that of the recording, if it had one.
-    serve: ["model"] calls the tools really, ["tool"] the models; with False all calls are real, and
-    only compared. Times and random numbers are always those of the run.
+    Args:
+        run: A `Run`, or a file that `Run.save` wrote.
+        serve: The kinds of call to serve from the recording. `["model"]` executes the tools, and
+            `["tool"]` calls the models. With False, all calls are real and are only compared.
+            Times and random numbers always come from the recording.
+        ignore: Request fields that may differ, such as "metadata" or "messages[].id".
+        redact: The function that the recording used, if any.
+
+    Returns:
+        A context manager for `with` or `async with`, which is also a decorator.
+
+    Raises:
+        DivergenceError: On exit, if the block made different calls than the run, or fewer.
+        InvalidRequestError: `serve` is invalid.
     """
     kinds = {MODEL, TOOL} if serve is True else set(serve or ())
     if not kinds <= {MODEL, TOOL}:
@@ -251,28 +276,42 @@ def fork(
     agent_id: str,
     *,
     model: str | None = None,
-    client: Statehouse | None = None,
+    client: Statehouse | str | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
-    """Forks the agent as it was before one call of a run; from there on the calls are real.
+    """Fork an agent as it was before one call of a run, and record from there.
 
-    Earlier calls are answered from the record. agent_id: the fork, which has the run from then on;
-    the block works with it in place of the run's own agent. model: is asked from there on, in place
-    of the one that the run asked. Others as for `record`.
+    Earlier calls are served from the recording, and later ones are real.
+
+    Args:
+        run: The run, loaded from the cluster.
+        call: The number of the first real call.
+        agent_id: The new agent. The block must use it in place of the run's agent.
+        model: Replaces the model of the first real model call, from there on.
+        client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
+        prices: A price list as for `record`.
+        redact: A function as for `record`.
+
+    Returns:
+        A context manager for `with` or `async with`, which is also a decorator.
+
+    Raises:
+        InvalidRequestError: On entry, if the run has no such call.
+        NotFoundError: On entry, if the run is not in this cluster.
     """
     options = {"prices": check(prices), "redact": redact}
     start = partial(_start_fork, run, call, agent_id, model, options)
     return Session(lambda: _connected(client, start))
 
 
-def _connected(client: Statehouse | None, start: Callable[[Statehouse], Recorder]) -> Recorder:
-    """What `start` makes with the client; a client of our own is closed at the end of the run."""
-    if client is not None:
-        if not isinstance(client, Statehouse):
-            raise InvalidRequestError("client= takes a Statehouse, in asynchronous programs, too")
+def _connected(
+    client: Statehouse | str | None, start: Callable[[Statehouse], Recorder]
+) -> Recorder:
+    """Start a recorder. A client that is created here is closed when the run ends."""
+    if isinstance(client, Statehouse):
         return start(client)
-    own = Statehouse()
+    own = connect(client)
     try:
         recorder = start(own)
     except BaseException:
@@ -294,14 +333,14 @@ def _recording(
     claim: Claim | None = None,
     **options: Any,
 ) -> Recorder:
-    """A recorder whose run is in the cluster."""
+    """Commit the start of a run, and return its recorder."""
     about = {name: value for name, value in about.items() if name not in ("ended_at", "error")}
     about |= {"state": "running", "libraries": libraries(), "recorder": token_hex(4)}
     about |= {"format": FORMAT, "salt": about.get("salt") or new_salt()}
-    journal = Journal(client, *names, stem_of(names[1]), since=since, claim=claim)
+    writer = RunWriter(client, *names, key_of_run(names[1]), since=since, claim=claim)
     # The run's own key looks like a user's. The second one makes a merge of it recognizable.
-    journal.start({"": about, "/recorder": about["recorder"]}, reason)
-    return Recorder(*names, tape, journal, about=about, last_number=last_number, **options)
+    writer.start({"": about, "/recorder": about["recorder"]}, reason)
+    return Recorder(*names, tape, writer, about=about, last_number=last_number, **options)
 
 
 def _start_recording(
@@ -310,7 +349,7 @@ def _start_recording(
     run_id = run_id or new_run_id(wall_clock())
     names = agent_id, run_id
     if Run.find(agent_id, run_id, client) is None:
-        # Or another program begins it at this moment.
+        # A conflict means that another process has just started it.
         with suppress(ConflictError):
             tape = Tape((), live=True)
             return _recording(client, names, tape, _new_run(), "run begins", **options)
@@ -320,26 +359,26 @@ def _start_recording(
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
-    good = [call for call in before.calls if call.is_answered and call.is_good]
+    good = [call for call in before.calls if call.has_response and call.is_reusable]
     last_number = max((call.number for call in before.calls), default=0)
     options = options | {"since": before.commit_ts, "last_number": last_number}
     options["earlier"] = without_retries(before.calls)
     about = {name: value for name, value in before.about.items() if name != "left_out"}
-    tape = Tape(good, live=True, patient=True)
-    return _recording(client, names, tape, about, "run goes on", **options)
+    tape = Tape(good, live=True, resuming=True)
+    return _recording(client, names, tape, about, "run resumed", **options)
 
 
 def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) -> None:
-    """Ends the record of a program that may still run, so that nothing follows what is read now."""
+    """Fence off a process that may still be recording, so that the run can be read in full."""
     agent_id, run_id = names
-    stem = stem_of(run_id)
+    run_key = key_of_run(run_id)
 
     def take(tx: Transaction) -> None:
         if claim is not None:
             tx.require(claim)
-        about: Any = tx.get(agent_id, stem)
+        about: Any = tx.get(agent_id, run_key)
         if about and about["state"] != DONE:
-            tx.write(agent_id, stem, about | {"recorder": token_hex(4)})
+            tx.write(agent_id, run_key, about | {"recorder": token_hex(4)})
         else:
             tx.abort()
 
@@ -360,7 +399,7 @@ def _start_fork(
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
     about = _new_run() | {"salt": run.about.get("salt")}
     about["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
-    if left_out := [one for one in run.about.get("left_out", ()) if one < number]:
+    if left_out := [skipped for skipped in run.about.get("left_out", ()) if skipped < number]:
         about["left_out"] = left_out
     if model is not None:
         about["models"] = {_model_at(run, number): model}
@@ -370,7 +409,7 @@ def _start_fork(
         about = totals_with(about, call.about) if call.response is not None else about
     inherited = Run.load(agent_id, run.run_id, client)
     options = options | {"since": inherited.commit_ts, "last_number": number - 1}
-    made = [call for call in run.made() if call.number < number and call.is_answered]
+    made = [call for call in run.made() if call.number < number and call.has_response]
     tape = Tape(made, live=True, in_order="left_out" not in run.about)
     recorder = _recording(client, (agent_id, run.run_id), tape, about, reason, **options)
     # Times and random numbers may have been recorded later than the call itself.
@@ -379,8 +418,8 @@ def _start_fork(
 
 
 def _first_commit(client: Statehouse, run: Run, call: Call) -> int:
-    """The commit that first recorded a call. An earlier run of that name may have used its key."""
-    key = stem_of(run.run_id) + row_names(call.number)[0]
+    """Find the commit that first recorded a call. An earlier run may have used the same key."""
+    key = key_of_run(run.run_id) + row_names(call.number)[0]
     trimmed_ts = 0
     for version in client.history(run.agent_id, key, verified=True):
         if version.exists and version.value["asked_at"] == call.about["asked_at"]:
@@ -390,12 +429,12 @@ def _first_commit(client: Statehouse, run: Run, call: Call) -> int:
 
 
 def _model_at(run: Run, number: int) -> str:
-    """The model that was asked by that call, or by the next that asked one."""
+    """Return the model of the first model call at or after this number."""
     for call in run.calls:
         if call.number >= number and call.kind == MODEL:
             name: str = call.about["name"]
             return name
-    raise InvalidRequestError(f"run {run.run_id!r} asked no model from call {number} on")
+    raise InvalidRequestError(f"run {run.run_id!r} has no model call at or after call {number}")
 
 
 def _new_run() -> dict[str, Any]:

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from statehouse.recorder.redaction import json_without_credentials, without_credentials
+from statehouse.recorder.redaction import Hide, json_without_credentials, without_credentials
 
-if TYPE_CHECKING:
-    from statehouse.recorder.redaction import Hide
-
-    Fragments = list[tuple[dict[str, Any], str]]
-    """Each as the object that holds it, and its field."""
+Fragments = list[tuple[dict[str, Any], str]]
+"""Each is the containing object and the field name."""
 
 _EVENT_END: Final = re.compile(r"(\r\n\r\n|\n\n|\r\r)")
 _LINE_END: Final = re.compile(r"\r\n|\n|\r")
@@ -38,7 +35,7 @@ def without_tool_credentials(response: dict[str, Any], hide: Hide) -> dict[str, 
     if "event-stream" in content_type or text.startswith(("data:", "event:")):
         blocks = _EVENT_END.split(text)
         return response | {"text": _redact_blocks(blocks, list(map(_data_of, blocks)), hide)}
-    if "json" in content_type:  # One object a line, or a body that broke off.
+    if "json" in content_type:  # JSON Lines, or a truncated body.
         lines = re.split("(\n)", text) if _subtype(content_type) != "json" else [text]
         return response | {"text": _redact_blocks(lines, lines, hide)}
     return response
@@ -59,7 +56,7 @@ def _redact_blocks(blocks: list[str], payloads: list[str], hide: Hide) -> str:
         try:
             events[index] = json.loads(payload)
         except ValueError:
-            # It broke off, so no client can read it, and nothing tells which part is a secret.
+            # It is truncated, so no client can read it, and its secrets cannot be located.
             if payload and (start := _ARGUMENTS.search(blocks[index])):
                 redacted[index] = blocks[index][: start.end()]
     before = {index: json.dumps(event) for index, event in events.items()}

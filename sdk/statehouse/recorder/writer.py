@@ -1,7 +1,7 @@
-"""Writes the rows of a run in order, from a thread of its own, and outlives an absent cluster.
+"""Commits the rows of a run in order from a background thread, and tolerates cluster outages.
 
-Who made a call waits until its answer is on record, but only for PATIENCE_S: then the program goes
-on, its rows stay in memory, and the thread writes them when the cluster is back.
+A caller waits until its response is committed, but for at most WAIT_TIMEOUT_S. After that the
+application continues, and the rows are buffered in memory until the cluster is available again.
 """
 
 from __future__ import annotations
@@ -17,24 +17,25 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from statehouse import (
+    Claim,
     ConflictError,
     InvalidValueError,
     OutcomeUnknownError,
+    Statehouse,
+    Transaction,
     TransactionAbortedError,
     UnavailableError,
 )
 from statehouse.integrations.batching import OPERATIONS_MAX
-
-if TYPE_CHECKING:
-    from statehouse import Claim, Statehouse, Transaction
+from statehouse.recorder.connection import connect
 
 LOG: Final = logging.getLogger("statehouse.recorder")
 
-PATIENCE_S: Final = 2.0
-"""Longer than a cluster takes to replace a dead leader."""
+WAIT_TIMEOUT_S: Final = 2.0
+"""Longer than a leader failover."""
 END_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 0.5
 VALUE_BYTES_MAX: Final = 1_000_000
@@ -44,12 +45,12 @@ REASON_MAX: Final = 500
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 Rows = dict[str, Any]
-"""Values by what their keys have behind that of the run; "" is the run itself."""
+"""Values by key suffix, relative to the run's key. "" is the run itself."""
 
 
 @dataclass
 class Entry:
-    """Rows that are written together, and when they must be."""
+    """Rows that are committed together, and their deadline."""
 
     rows: Rows
     reason: str
@@ -58,25 +59,25 @@ class Entry:
 
     @cached_property
     def size_bytes(self) -> int:
-        """Of all values as they are stored."""
+        """The encoded size of all values."""
         return sum(map(_size, self.rows.values()))
 
 
-class Journal:
-    """The record of one run; `stem` is the key of the run, `since` its last commit_ts."""
+class RunWriter:
+    """Writes one run. `run_key` is the run's key, and `since` that key's last commit_ts."""
 
     def __init__(
         self,
         client: Statehouse,
         agent_id: str,
         run_id: str,
-        stem: str,
+        run_key: str,
         *,
         since: int = 0,
         claim: Claim | None = None,
     ) -> None:
         self._client = client
-        self._names = agent_id, run_id, stem
+        self._names = agent_id, run_id, run_key
         self._since = since
         self._recorder = ""
         self._claim = claim
@@ -85,29 +86,29 @@ class Journal:
         self._changed = threading.Condition()
         self._is_closing = False
         self._is_behind = False
-        self._is_given_up = False
+        self._is_abandoned = False
         self._thread = threading.Thread(target=self._work, name=f"record {run_id}", daemon=True)
 
     def start(self, rows: Rows, reason: str) -> None:
-        """Writes the first rows and starts the thread; raises what the client does."""
+        """Commit the first rows and start the thread. Raises the client's errors."""
         self._recorder = rows[""]["recorder"]
         self.commit(rows, reason)
         self._thread.start()
 
     def commit(self, rows: Rows, reason: str) -> None:
-        """Writes rows at once; raises what the client does."""
+        """Commit rows immediately. Raises the client's errors."""
         self._commit([Entry(rows, reason, 0)])
 
     def resume(self, recorder: str) -> None:
-        """Goes on with a run as it is now; ConflictError if another program has gone on with it."""
-        agent_id, _, stem = self._names
-        head: Any = self._client.get_state(agent_id, stem)
+        """Continue from the stored run. Raises ConflictError if another process took it over."""
+        agent_id, _, run_key = self._names
+        head: Any = self._client.get_state(agent_id, run_key)
         if not head.exists or head.value["recorder"] != recorder:
-            raise ConflictError(f"another program has gone on with {self}")
+            raise ConflictError(f"another process has taken over {self}")
         self._recorder, self._since = recorder, head.commit_ts
 
     def write(self, rows: Rows, reason: str = "", *, within_s: float = 0) -> Future[None]:
-        """Takes rows that are written within that time, or with the next that are due."""
+        """Queue rows, to be committed within `within_s` seconds or with the next due rows."""
         entry = Entry(rows, reason, time.monotonic() + within_s)
         with self._changed:
             if self._is_closing:
@@ -119,34 +120,34 @@ class Journal:
         return entry.written
 
     def wait(self, written: Future[None]) -> None:
-        """Returns when the rows are on record, or the cluster has been away for too long."""
+        """Wait until the rows are committed, or the cluster has been unavailable for too long."""
         if not self._is_behind:
             try:
-                written.result(PATIENCE_S)
+                written.result(WAIT_TIMEOUT_S)
             except TimeoutError:
                 self._fall_behind()
 
     async def wait_async(self, written: Future[None]) -> None:
-        """As `wait`, on an event loop."""
+        """The async version of `wait`."""
         try:
             asyncio.get_running_loop()
-        except RuntimeError:  # trio's
+        except RuntimeError:  # Running under trio.
             self.wait(written)
         if not (self._is_behind or written.done()):
             try:
-                await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(written)), PATIENCE_S)
+                await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(written)), WAIT_TIMEOUT_S)
             except TimeoutError:
                 self._fall_behind()
 
     def close(self) -> None:
-        """Writes what is left and ends the thread; what cannot be written goes to a file."""
+        """Flush and stop the thread. Rows that cannot be committed are saved to a file."""
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()
         self._thread.join(END_TIMEOUT_S)
         with self._changed:
-            self._is_given_up = True
-            rows = _together([*self._batch, *self._entries])
+            self._is_abandoned = True
+            rows = _merge([*self._batch, *self._entries])
         if rows:
             names = dict(zip(("agent_id", "run_id", "stem"), self._names, strict=True))
             descriptor, path = tempfile.mkstemp(prefix="statehouse-run-", suffix=".json")
@@ -159,9 +160,9 @@ class Journal:
     def _work(self) -> None:
         while batch := self._next():
             try:
-                self._commit_at_last(batch)
+                self._commit_until_known(batch)
             except Exception as error:
-                if not self._is_given_up:
+                if not self._is_abandoned:
                     LOG.error("%s is no longer recorded: %s", self, error)
                 with self._changed:
                     self._is_behind = True
@@ -172,19 +173,19 @@ class Journal:
                 self._batch = []
                 if self._is_behind and not self._entries:
                     self._is_behind = False
-                    LOG.warning("%s is on record again; nothing is missing", self)
+                    LOG.warning("%s: recording has caught up; nothing is missing", self)
             for entry in batch:
                 entry.written.set_result(None)
 
     def _next(self) -> list[Entry]:
-        """The entries of the next commit, when they are due; none at the end."""
+        """Wait for the next batch to be due, and return it. It is empty after `close`."""
         with self._changed:
             while not self._is_closing:
                 due_s = min((entry.due_s for entry in self._entries), default=None)
-                left_s = None if due_s is None else due_s - time.monotonic()
-                if left_s is not None and left_s <= 0:
+                remaining_s = None if due_s is None else due_s - time.monotonic()
+                if remaining_s is not None and remaining_s <= 0:
                     break
-                self._changed.wait(left_s)
+                self._changed.wait(remaining_s)
             size_bytes = rows = 0
             while self._entries:
                 size_bytes += self._entries[0].size_bytes
@@ -195,54 +196,58 @@ class Journal:
                 self._batch.append(self._entries.popleft())
             return list(self._batch)
 
-    def _commit_at_last(self, batch: list[Entry]) -> None:
-        """Commits rows; again, if the cluster has forgotten whether it did, as after a night."""
+    def _commit_until_known(self, batch: list[Entry]) -> None:
+        """Commit rows, and rewrite them if a long outage left the outcome permanently unknown."""
         try:
             self._commit(batch)
         except OutcomeUnknownError as error:
             if not error.is_final:
                 raise
             self.resume(self._recorder)
-            self._commit_at_last(batch)
+            self._commit_until_known(batch)
 
     def _commit(self, batch: list[Entry]) -> None:
-        agent_id, _, stem = self._names
-        # The reason of a call's end replaces that of its beginning.
+        agent_id, _, run_key = self._names
+        # The reason for a call's end replaces the one for its start.
         reasons = {min(entry.rows.keys() - {""}, default=""): entry.reason for entry in batch}
         reason = "; ".join(filter(None, reasons.values()))[:REASON_MAX]
         may_be_large = any(entry.size_bytes > VALUE_BYTES_MAX for entry in batch)
         tx = self._begin(reason)
-        rows = _together(batch)
+        rows = _merge(batch)
         if "" not in rows:
-            # Another program may have taken the run over.
-            tx.require(agent_id, stem, unchanged_since=self._since)
+            # Another process may have taken over the run.
+            tx.require(agent_id, run_key, unchanged_since=self._since)
         for key, value in rows.items():
-            # A run that was forgotten may begin anew.
+            # The id of a deleted run may be reused.
             since = None if key else self._since or None
             is_first = not (key or since)
             if may_be_large:
-                value = self._cut(key, value)
+                value = self._split_large(key, value)
             try:
-                tx.write(agent_id, stem + key, value, if_absent=is_first, if_unchanged_since=since)
+                tx.write(
+                    agent_id, run_key + key, value, if_absent=is_first, if_unchanged_since=since
+                )
             except InvalidValueError as error:
                 LOG.warning("%s: %s cannot be recorded: %s", self, key, error)
                 value = {"lost": str(error)}
-                tx.write(agent_id, stem + key, value, if_absent=is_first, if_unchanged_since=since)
+                tx.write(
+                    agent_id, run_key + key, value, if_absent=is_first, if_unchanged_since=since
+                )
         commit_ts = self._send(tx)
         if "" in rows:
             self._since = commit_ts
 
-    def _cut(self, key: str, value: Any) -> Any:
-        """The value, or where its parts are; these are committed first."""
+    def _split_large(self, key: str, value: Any) -> Any:
+        """Return the value, or commit a large one in parts and return a reference to them."""
         if _size(value) <= VALUE_BYTES_MAX:
             return value
         data = _ENCODER.encode(value).encode()
-        agent_id, _, stem = self._names
-        _, folder, number = key.split("/")
+        agent_id, _, run_key = self._names
+        _, kind, number = key.split("/")
         starts = range(0, len(data), VALUE_BYTES_MAX)
         for part, start in enumerate(starts):
-            tx = self._begin(f"part of {folder} {int(number)}")
-            name = f"{stem}/parts/{number}/{folder}/{part:04}"
+            tx = self._begin(f"part of {kind} {int(number)}")
+            name = f"{run_key}/parts/{number}/{kind}/{part:04}"
             tx.write(agent_id, name, data[start : start + VALUE_BYTES_MAX])
             self._send(tx)
         return {"parts": len(starts)}
@@ -254,16 +259,16 @@ class Journal:
         return tx
 
     def _send(self, tx: Transaction) -> int:
-        """Commits, however long the cluster is away once the thread runs."""
+        """Commit. Once the thread is running, retry for as long as the cluster is unavailable."""
         while True:
             try:
                 return tx.commit()
             except (OutcomeUnknownError, TransactionAbortedError) as error:
-                # Anything else lasts, as that the client was closed.
-                is_away = isinstance(error.cause, UnavailableError | OutcomeUnknownError)
+                # Other errors, such as a closed client, are permanent.
+                is_unavailable = isinstance(error.cause, UnavailableError | OutcomeUnknownError)
                 is_final = isinstance(error, OutcomeUnknownError) and error.is_final
-                is_over = self._is_given_up or not self._thread.is_alive()
-                if is_final or is_over or not is_away:
+                is_stopped = self._is_abandoned or not self._thread.is_alive()
+                if is_final or is_stopped or not is_unavailable:
                     raise
             self._fall_behind()
             time.sleep(RETRY_S)
@@ -274,8 +279,8 @@ class Journal:
                 return
             self._is_behind = True
         LOG.warning(
-            "%s: the cluster takes no records now. The program goes on, and what it does is kept in"
-            " memory until the cluster is back",
+            "%s: the cluster is not accepting commits. The application continues, and its calls"
+            " are buffered in memory until the cluster is available",
             self,
         )
 
@@ -284,22 +289,31 @@ class Journal:
         return f"run {run_id!r} of agent {agent_id!r}"
 
 
-def recover(path: Path | str, client: Statehouse) -> None:
-    """Writes what the end of a run left in a file, and removes the file.
+def recover(path: Path | str, client: Statehouse | str | None = None) -> None:
+    """Commit the rows that a run saved to a file during an outage, then delete the file.
 
-    Raises ConflictError if another program went on with the run, and what else a commit raises.
+    Args:
+        path: The file, whose name was logged when the run ended.
+        client: A client or a URL. Defaults to `Statehouse()`.
+
+    Raises:
+        ConflictError: Another process has resumed the run.
+        TransactionError: A commit failed. The file is kept, so the call can be repeated.
     """
+    if not isinstance(client, Statehouse):
+        with connect(client) as own:
+            return recover(path, own)
     path = Path(path)
     stored = json.loads(path.read_text("utf-8"))
-    journal = Journal(client, stored["agent_id"], stored["run_id"], stored["stem"])
-    journal.resume(stored["recorder"])
+    writer = RunWriter(client, stored["agent_id"], stored["run_id"], stored["stem"])
+    writer.resume(stored["recorder"])
     for key, value in stored["rows"].items():
-        journal.commit({key: value}, "recovered")
+        writer.commit({key: value}, "recovered")
     path.unlink()
 
 
-def _together(batch: list[Entry]) -> Rows:
-    """The last value of each key, in the order in which these were written."""
+def _merge(batch: list[Entry]) -> Rows:
+    """Merge entries into the last value of each key, in write order."""
     rows: Rows = {}
     for entry in batch:
         for key, value in entry.rows.items():
@@ -309,8 +323,8 @@ def _together(batch: list[Entry]) -> Rows:
 
 
 def _size(value: Any) -> int:
-    """Bytes of the value as it is stored."""
+    """Return the encoded size of a value in bytes."""
     try:
         return len(_ENCODER.encode(value).encode())
     except (TypeError, ValueError, RecursionError):
-        return 0  # it is refused when it is written
+        return 0  # The write will reject it.

@@ -39,7 +39,7 @@ def test_every_method_that_can_verify_does(kind):
     assert {"get_state", "read", "scan_prefix", "begin_transaction"} < able
     for name in able:
         assert getattr(client, name)("a") == (name, ("a",), {"verified": True})
-    assert client.list_agents(namespace="a") == ("list_agents", ("a",), {})
+    assert client.list_agents(namespace="a") == ("list_agents", (), {"namespace": "a"})
 
 
 def test_a_head_is_kept_for_the_next_program_and_never_goes_back(tmp_path):
@@ -118,13 +118,16 @@ def test_a_blocking_client_serves_both_kinds_of_call_and_stays_open(statehouse, 
         assert client.get("a", "k") == 1
 
 
-async def test_an_asyncio_client_serves_both_kinds_of_call_and_stays_open(statehouse):
-    async with AsyncStatehouse(namespace="other") as client:
-        await client.put("a", "k", 1)
-        clients = Clients(client)
-        assert [await read_value(clients.aio), clients.run(read_value)] == [1, 1]
-        await clients.aclose()
-        assert await client.get("a", "k") == 1
+def test_an_asyncio_client_serves_both_kinds_of_call_and_stays_open(statehouse):
+    async def use():
+        async with AsyncStatehouse(namespace="other") as client:
+            await client.put("a", "k", 1)
+            clients = Clients(client)
+            assert [await read_value(clients.aio), clients.run(read_value)] == [1, 1]
+            await clients.aclose()
+            assert await client.get("a", "k") == 1
+
+    asyncio.run(use())
 
 
 def test_a_client_created_from_a_url_is_closed(statehouse):

@@ -235,4 +235,6 @@ def test_a_point_is_a_change_a_time_or_a_label():
 def test_without_the_package_mcp_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "mcp", None)
     result = CliRunner().invoke(program.main, [])
-    assert (result.exit_code, result.output) == (1, f"Error: {program.INSTALL}\n")
+    assert result.exit_code == 1
+    assert result.output.startswith("Error: this feature requires the 'mcp' extra")
+    assert result.output.endswith('pip install "./sdk[mcp]"\n')

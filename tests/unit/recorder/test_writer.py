@@ -30,7 +30,7 @@ def test_a_generator_is_refused_as_it_would_run_behind_the_block():
 
 def test_a_run_is_taken_from_a_program_that_still_records_it(statehouse, monkeypatch, tmp_path):
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(writer, "PATIENCE_S", 60)
+    monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 60)
     asked, elsewhere, find = [], Context(), Run.find
 
     @tool

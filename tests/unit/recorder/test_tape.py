@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import pytest
-from statehouse.recorder.calls import MODEL, TOOL, Call, Question
+from statehouse.recorder.calls import MODEL, TOOL, Call, CallRequest
 from statehouse.recorder.tape import DivergenceError, Tape
 
 
 def model(text, **fields):
     body = {"model": "m", "messages": [{"role": "user", "content": text}], **fields}
-    return Question(MODEL, "m", {"target": "POST /v1", "body": body})
+    return CallRequest(MODEL, "m", {"target": "POST /v1", "body": body})
 
 
 def tool(**arguments):
-    return Question(TOOL, "look", {"arguments": arguments})
+    return CallRequest(TOOL, "look", {"arguments": arguments})
 
 
 def call(number, question, response=None, **about):
@@ -28,7 +28,7 @@ def recorded(*questions, **about):
 def test_one_thread_gets_its_answers_in_order():
     tape = Tape(recorded(model("a"), tool(x=1), model("a")))
     assert [tape.take(one).number for one in (model("a"), tool(x=1), model("a"))] == [1, 2, 3]
-    assert not tape.left
+    assert not tape.remaining
 
 
 def test_the_first_difference_is_told():
@@ -37,12 +37,12 @@ def test_the_first_difference_is_told():
     with pytest.raises(DivergenceError) as caught:
         tape.take(tool(city="Rome"))
     error = caught.value
-    assert (error.call.number, error.asked) == (2, tool(city="Rome"))
+    assert (error.call.number, error.request) == (2, tool(city="Rome"))
     assert [(one.path, one.before, one.after) for one in error.changes] == [
         ("arguments.city", "Paris", "Rome")
     ]
-    assert 'then "Paris"' in str(error)
-    assert 'now  "Rome"' in str(error)
+    assert 'recorded "Paris"' in str(error)
+    assert 'actual   "Rome"' in str(error)
 
 
 def test_the_order_counts_for_one_thread_alone():
@@ -55,9 +55,9 @@ def test_the_order_counts_for_one_thread_alone():
 
 def test_a_program_that_asks_more_or_less_has_left_its_run():
     tape = Tape(recorded(tool(x=1)))
-    assert "then it asked tool look" in str(tape.divergence(None))
+    assert "recorded tool look" in str(tape.divergence(None))
     tape.take(tool(x=1))
-    with pytest.raises(DivergenceError, match="then it asked nothing more"):
+    with pytest.raises(DivergenceError, match="recorded no more calls"):
         tape.take(tool(x=2))
 
 
@@ -84,7 +84,7 @@ def test_a_library_that_tries_again_is_answered_as_after_its_last_attempt():
 
 def test_a_call_without_an_answer_is_where_a_replay_ends():
     broken_off = [Call(1, call(1, tool(x=1)).about, tool(x=1).request, None)]
-    with pytest.raises(DivergenceError, match="broke off"):
+    with pytest.raises(DivergenceError, match="was interrupted"):
         Tape(broken_off).take(tool(x=1))
 
 
@@ -99,7 +99,7 @@ def test_a_fork_may_begin_in_the_middle_but_not_stray():
 
 
 def test_a_run_that_goes_on_may_ask_anything():
-    tape = Tape(recorded(tool(x=1), tool(x=2), tool(x=3)), live=True, patient=True)
+    tape = Tape(recorded(tool(x=1), tool(x=2), tool(x=3)), live=True, resuming=True)
     assert [
         found and found.number for found in map(tape.take, (tool(x=1), tool(x=9), tool(x=3)))
     ] == [

@@ -40,13 +40,13 @@ def test_a_stream_is_looked_at_as_a_whole():
     stored = Redaction(hide).of(response)
     assert "12" not in stored["text"]
     assert "78" not in stored["text"]
-    assert providers.answered_text(stored) == "by <card>.no card"
+    assert providers.response_preview(stored) == "by <card>.no card"
     assert stored["text"].endswith("data: [DONE]\n\n")
 
 
 def test_a_stream_with_nothing_to_hide_reads_the_same():
     response = events((0, "a "), (0, "well"))
-    assert providers.answered_text(Redaction(hide).of(response)) == "a well"
+    assert providers.response_preview(Redaction(hide).of(response)) == "a well"
 
 
 def test_what_stands_beside_a_stream_or_a_page_is_looked_at_too():

@@ -94,9 +94,9 @@ def test_a_replay_stops_where_the_program_differs(client, agent_id, desk):
         except Exception:
             desk.work("Bern")
 
-    with pytest.raises(DivergenceError, match=r'then "Paris"\n.*now  "Oslo"'), replay(run):
+    with pytest.raises(DivergenceError, match=r'recorded "Paris"\n.*actual   "Oslo"'), replay(run):
         stubborn()
-    with pytest.raises(DivergenceError, match="now it asks nothing more"), replay(run):
+    with pytest.raises(DivergenceError, match="actual   no more calls"), replay(run):
         desk.work("Rome")
     assert desk.calls == ["Rome", "Paris"]
 
@@ -294,7 +294,7 @@ def test_threads_of_a_run_start_where_sentry_replaces_what_they_run(monkeypatch,
 
     monkeypatch.setattr(Thread, "start", start_watched)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
-    sessions._follow_threads.__wrapped__()
+    sessions._patch_threads.__wrapped__()
     monkeypatch.setattr(sessions, "_here", ContextVar("here", default="a run"))
     thread = Thread(target=desk.calls.append, args=["Rome"])
     thread.start()
@@ -494,7 +494,7 @@ def test_two_programs_do_not_record_one_run(client, agent_id, desk, caplog, monk
 def test_no_answer_is_lost_while_the_cluster_is_away(
     fresh_cluster, caplog, monkeypatch, desk, tmp_path
 ):
-    monkeypatch.setattr(writer, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     caplog.set_level(logging.WARNING)
     cluster = fresh_cluster(nodes=1)
@@ -503,9 +503,9 @@ def test_no_answer_is_lost_while_the_cluster_is_away(
             desk.work("Rome")
             cluster.kill(1)
             assert desk.work("Paris", "Oslo") == [5, 4]
-            assert "kept in memory" in caplog.text
+            assert "buffered in memory" in caplog.text
             cluster.restart(1)
-        assert "on record again" in caplog.text
+        assert "recording has caught up" in caplog.text
         assert len(Run.load("scout", "trip", client).calls) == 3
 
         monkeypatch.setattr(writer, "END_TIMEOUT_S", 0.2)
@@ -524,7 +524,7 @@ def test_no_answer_is_lost_while_the_cluster_is_away(
 def test_a_client_closed_during_a_commit_is_not_waited_for(
     fresh_cluster, caplog, monkeypatch, desk, tmp_path
 ):
-    monkeypatch.setattr(writer, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(writer, "END_TIMEOUT_S", 15)
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     cluster = fresh_cluster(nodes=1)
@@ -596,7 +596,7 @@ def test_a_run_that_is_not_there(client, agent_id, tmp_path):
         Run.load(agent_id, "trip", client)
     later = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": 99}}}
     (tmp_path / "later.json").write_text(json.dumps(later))
-    with pytest.raises(InvalidRequestError, match="later release"):
+    with pytest.raises(InvalidRequestError, match="newer release"):
         Run.read(tmp_path / "later.json")
 
 

@@ -94,7 +94,7 @@ def test_tokens_and_text_of_an_answer(provider):
         "cache_read": 4,
         **written,
     }
-    assert providers.answered_text(ANSWERS[provider]) == "a well"
+    assert providers.response_preview(ANSWERS[provider]) == "a well"
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_tokens_and_text_of_an_answer(provider):
     ],
 )
 def test_a_tool_that_the_model_calls_is_named(body):
-    assert providers.answered_text({"body": body}) == "-> look"
+    assert providers.response_preview({"body": body}) == "-> look"
 
 
 def test_a_stream_that_told_no_tokens_has_none():
@@ -143,8 +143,8 @@ def test_nothing_that_a_provider_sends_is_an_error():
         texts = (
             providers.error_text({"body": body}),
             providers.error_text({"body": body, "status": 500}),
-            providers.answered_text({"body": body}),
-            providers.asked_text({"body": body}),
+            providers.response_preview({"body": body}),
+            providers.request_preview({"body": body}),
         )
         assert all(isinstance(text, str) for text in texts)
 
@@ -165,7 +165,7 @@ def asked(content=b"", query=b"", content_type="", salt="salt"):
     url = SimpleNamespace(path="/v1/audio", query=query)
     headers = {"content-type": content_type}
     request = SimpleNamespace(method="POST", url=url, headers=headers)
-    return providers.question_of(request, content, Digests(salt))
+    return providers.request_of(request, content, Digests(salt))
 
 
 def test_other_queries_and_files_are_other_questions():

@@ -51,13 +51,13 @@ Size = StrEnum("Size", {"SMALL": "s"})
 
 
 def question(value):
-    return _Tool(lambda value: None, None).question((value,), {}, DIGESTS)[0]
+    return _Tool(lambda value: None, None).call_request((value,), {}, DIGESTS)[0]
 
 
 def is_served(recorded, asked, **options):
     about = {"kind": TOOL, "name": "<lambda>", "state": "done", "format": FORMAT}
     call = Call(1, about, question(recorded).request, {"result": 1})
-    return Tape([call], live=True, patient=True, **options).take(question(asked)) is not None
+    return Tape([call], live=True, resuming=True, **options).take(question(asked)) is not None
 
 
 @pytest.mark.parametrize(
@@ -111,14 +111,14 @@ def test_different_arguments_do_not_match(first, second, options):
 
 def test_secrets_are_stored_as_placeholders():
     call = (Shop("north", "k-1"), "ada"), {"password": "k-2"}
-    asked, _ = _Tool(Shop.orders, None).question(*call, DIGESTS)
+    asked, _ = _Tool(Shop.orders, None).call_request(*call, DIGESTS)
     assert "k-" not in str(asked.request)
     assert len(set(PLACEHOLDER.findall(str(asked.request)))) == 2
     assert is_served({"password": "k-2"}, {"password": "k-2"})
 
 
 def test_arguments_of_a_partial_are_recorded():
-    asked, _ = _Tool(partial(Shop.orders, None, "ada"), None).question(("",), {}, DIGESTS)
+    asked, _ = _Tool(partial(Shop.orders, None, "ada"), None).call_request(("",), {}, DIGESTS)
     assert (asked.name, asked.request["arguments"]["customer"]) == ("orders", "ada")
 
 
