@@ -1,4 +1,4 @@
-"""Gives the same random commands to our memory tools and to Anthropic's own on files."""
+"""Sends the same random commands to our memory tools and to Anthropic's filesystem one."""
 
 import asyncio
 import random
@@ -42,7 +42,7 @@ def random_command(chance):
 
 
 def outcome(call, command):
-    """The text for the model, without the sizes of folders, which are the disk's."""
+    """The result for the model, without directory sizes, which depend on the filesystem."""
     try:
         text = call(command)
     except ToolError as error:
@@ -53,7 +53,7 @@ def outcome(call, command):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_memory_is_as_on_files(statehouse, seed, tmp_path, on_page):
+def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, on_page):
     chance = random.Random(seed)
     ours, theirs = StatehouseMemoryTool(statehouse), BetaLocalFilesystemMemoryTool(str(tmp_path))
     for _ in range(STEPS):
@@ -62,11 +62,11 @@ def test_a_memory_is_as_on_files(statehouse, seed, tmp_path, on_page):
         assert outcome(ours.call, command) == expected, command
         for folder in sorted((tmp_path / "memories").rglob("*"), reverse=True):
             if folder.is_dir() and not any(folder.iterdir()):
-                folder.rmdir()  # ours has no empty folders
+                folder.rmdir()  # Ours has no empty directories.
     on_page("anthropic", "random steps as on `BetaLocalFilesystemMemoryTool`", passed=STEPS)
 
 
-def test_the_tool_for_asyncio_shares_the_memory(statehouse):
+def test_async_tool_shares_the_memory(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             tool = AsyncStatehouseMemoryTool(client)

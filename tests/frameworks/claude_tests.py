@@ -1,4 +1,4 @@
-"""Runs the Claude Agent SDK's own suite on our session store, and what it leaves out."""
+"""Runs the Claude Agent SDK's contract suite on our session store, plus further cases."""
 
 import asyncio
 import json
@@ -30,7 +30,7 @@ def with_store(check):
     asyncio.run(run())
 
 
-def test_the_sdks_fourteen_contracts_hold(statehouse, on_page):
+def test_sdk_contract_suite_passes(statehouse, on_page):
     async def run():
         clients = []
 
@@ -43,13 +43,13 @@ def test_the_sdks_fourteen_contracts_hold(statehouse, on_page):
         finally:
             for client in clients:
                 await client.close()
-        assert len(clients) == CONTRACTS + 1  # and one to see which methods are there
+        assert len(clients) == CONTRACTS + 1  # Plus one that probes for optional methods.
 
     asyncio.run(run())
     on_page("claude-agent-sdk", SUITE, passed=CONTRACTS)
 
 
-def test_they_hold_of_the_official_store_in_memory(on_page):
+def test_sdk_contract_suite_passes_on_the_official_in_memory_store(on_page):
     asyncio.run(run_session_store_conformance(InMemorySessionStore))
     on_page("claude-agent-sdk", SUITE, "`InMemorySessionStore`", passed=CONTRACTS)
 
@@ -72,7 +72,7 @@ def test_a_repeated_batch_is_stored_once(statehouse):
     with_store(check)
 
 
-def test_appends_at_once_lose_nothing(statehouse):
+def test_concurrent_appends_lose_nothing(statehouse):
     async def check(store):
         batches = [
             [{"type": "user", "uuid": f"{writer}-{number}"} for number in range(3)]
@@ -88,7 +88,7 @@ def test_appends_at_once_lose_nothing(statehouse):
     with_store(check)
 
 
-def test_a_session_beyond_one_transaction_keeps_its_order(statehouse):
+def test_session_larger_than_a_transaction_keeps_its_order(statehouse):
     async def check(store):
         many = [{"type": "user", "uuid": str(number)} for number in range(1100)]
         large = [{"type": "user", "uuid": f"large-{n}", "text": "x" * 900_000} for n in range(4)]
@@ -105,7 +105,7 @@ def test_a_session_beyond_one_transaction_keeps_its_order(statehouse):
     with_store(check)
 
 
-def test_an_entry_of_many_mebibytes_is_kept(statehouse):
+def test_large_entry_round_trips(statehouse):
     async def check(store):
         entries = [
             {"type": "user", "uuid": "before"},
@@ -121,8 +121,8 @@ def test_an_entry_of_many_mebibytes_is_kept(statehouse):
     with_store(check)
 
 
-def test_half_an_emoji_is_kept(statehouse):
-    """JavaScript leaves one where it shortens a text."""
+def test_lone_surrogate_round_trips(statehouse):
+    """JavaScript produces one when it truncates a string inside an emoji."""
 
     async def check(store):
         entry = {"type": "last-prompt", "lastPrompt": "water \ud83d"}
@@ -138,7 +138,7 @@ def test_half_an_emoji_is_kept(statehouse):
 
 @pytest.mark.parametrize("key", [KEY, SUBAGENT])
 def test_a_transcript_that_is_deleted_while_it_grows_can_be_loaded(statehouse, monkeypatch, key):
-    """Whether the deletion comes before the parts of a large entry are named, or after."""
+    """The delete may happen before or after the commit that references a large entry's parts."""
     monkeypatch.setattr(batching, "PART_BYTES_MAX", 1000)
     large = [{"type": "user", "uuid": str(number), "text": "x" * 5000} for number in range(3)]
 

@@ -1,4 +1,4 @@
-"""What the tests of frameworks share. They run in an environment of scripts/conformance."""
+"""Shared fixtures. These tests run in the environment that scripts/conformance creates."""
 
 import json
 import multiprocessing
@@ -13,16 +13,16 @@ from statehouse.testing import LocalCluster
 
 @pytest.fixture
 def url(statehouse_server):
-    """The node that all these tests share; each takes a namespace of its own."""
+    """The node that all these tests share, each in its own namespace."""
     return statehouse_server.url
 
 
 @pytest.fixture
 def on_page(record_property):
-    """Puts what a test found on docs/conformance.md.
+    """Report a test's results in docs/conformance.md.
 
-    on_page(package, tests, store="Statehouse", passed=, failed=, lacks=); without the counts the
-    test itself is one that passed or failed. Equal lines are added up.
+    Call on_page(package, tests, store="Statehouse", passed=, failed=, lacks=). Without counts, the
+    calling test counts as one pass or failure. Rows with the same labels are summed.
     """
 
     def record(package, tests, store="Statehouse", **results):
@@ -34,7 +34,7 @@ def on_page(record_property):
 
 @pytest.fixture
 def commands(tmp_path, monkeypatch):
-    """Lets a shell find `python` and `statehousectl`, as where the frameworks are installed."""
+    """Put this environment's `python` and `statehousectl` on the PATH."""
     folder = tmp_path / "commands"
     folder.mkdir()
     for name, options in (("python", ""), ("statehousectl", "-m statehouse.cli")):
@@ -45,15 +45,15 @@ def commands(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session")
 def cluster():
-    """Three nodes for tests that start again what they kill."""
+    """A three-node cluster. Tests must restart the nodes that they kill."""
     with LocalCluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
 def said():
-    """What each first program returns, by the name of its framework."""
-    # Only there are all frameworks imported.
+    """The expected result of each quickstart, by framework."""
+    # Deferred, because it imports all frameworks.
     from tests.frameworks.quickstarts import ANSWERS, QUICKSTARTS
 
     in_langgraph = ["Where is water?", "I look.", "North.", "How far?", "I look.", "Two days."]
@@ -67,10 +67,10 @@ def said():
 
 @pytest.fixture
 def start(tmp_path):
-    """Runs a first program to its end; returns its exit code, and what it said.
+    """Run a quickstart to completion, and return its exit code and result.
 
-    Each in a process of its own, made from one that has imported all frameworks already, and with
-    no file that another one has left.
+    Each runs in its own process, forked from one that has imported all frameworks, and sees no
+    files of earlier runs.
     """
     from tests.frameworks.quickstarts import run
 

@@ -1,7 +1,7 @@
 """Checks each integration against each generic operation, and against `erase_on_delete`.
 
 Data must read exactly as it was written, or the operation is rejected before it writes, or the read
-raises a typed error or leaves out exactly what was erased. LangGraph has tests of its own.
+raises a typed error or skips exactly what was erased. LangGraph has its own tests.
 """
 
 import json
@@ -34,7 +34,7 @@ class Driver:
     """Adds texts to, reads them from, and deletes the data that one integration calls `name`."""
 
     prefix = ""
-    """Of the agent's name."""
+    """The prefix of the agent id."""
 
     def __init__(self, client, name, **options):
         self.client, self.name, self.options = client, name, options
@@ -227,7 +227,7 @@ def everything_stored(statehouse):
 
 
 @pytest.mark.parametrize("kind", ALL)
-async def test_fork_and_restore_read_as_written(client, kind):
+async def test_fork_and_rollback_read_as_written(client, kind):
     original, fork = kind(client, "s"), kind(client, "fork")
     _, second, _ = await written(original, "a", LARGE, "x")
     await client.fork(original.agent_id, fork.agent_id, at=second)
@@ -314,7 +314,7 @@ async def test_an_erased_part_is_a_typed_error(client, kind):
 
 @pytest.mark.parametrize("kind", CONVERSATIONS)
 @pytest.mark.parametrize("erased", ["a", "b", "c"])
-async def test_an_erased_message_is_left_out_or_a_typed_error(client, kind, erased):
+async def test_an_erased_message_is_skipped_or_a_typed_error(client, kind, erased):
     driver = kind(client, "s")
     await written(driver, "a", "b", "c")
     rows = await client.scan_prefix(driver.agent_id, kind.items)

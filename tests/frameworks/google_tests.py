@@ -1,4 +1,4 @@
-"""Takes the same random steps with our session service and with ADK's own in memory."""
+"""Applies the same random operations to our session service and ADK's in-memory one."""
 
 import asyncio
 import random
@@ -22,7 +22,7 @@ KEYS = ["plain", "a/b ü", "user:name", "app:limit", "temp:scratch"]
 
 
 def plain(session):
-    """A session without its time, which is the clock's where it has no events."""
+    """A session without its update time, which comes from the clock if it has no events."""
     return session.model_dump(mode="json", exclude={"last_update_time"}) if session else None
 
 
@@ -78,7 +78,7 @@ async def step(service, kind, names, argument):
         case "append":
             if session := await service.get_session(**names):
                 event = argument.model_copy(deep=True)
-                for _ in range(2):  # the second time it is there already
+                for _ in range(2):  # The second time, it already exists.
                     await service.append_event(session, event)
             return plain(session)
         case "get":
@@ -91,7 +91,7 @@ async def step(service, kind, names, argument):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_service_is_as_in_memory(statehouse, seed, on_page):
+def test_service_matches_the_in_memory_service(statehouse, seed, on_page):
     async def run():
         async with AsyncStatehouse() as client:
             ours, theirs = StatehouseSessionService(client), InMemorySessionService()
@@ -142,7 +142,7 @@ def test_a_stale_writer_is_rejected_as_by_sqlite(statehouse, tmp_path, deseriali
     assert with_service(outcomes) == expected
 
 
-def test_a_session_is_stale_after_a_restore_or_after_its_id_was_reused(statehouse):
+def test_session_is_stale_after_a_rollback_or_id_reuse(statehouse):
     async def check(service):
         session = await service.create_session(**NAMES)
         created = statehouse.as_of(None).commit_ts
@@ -224,7 +224,7 @@ def test_of_concurrent_writers_one_wins_unless_they_share_the_object(statehouse)
     asyncio.run(run())
 
 
-def test_a_photo_is_kept(statehouse):
+def test_large_event_round_trips(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             service = StatehouseSessionService(client)
@@ -239,7 +239,7 @@ def test_a_photo_is_kept(statehouse):
     asyncio.run(run())
 
 
-def test_sessions_beyond_one_call_are_listed(statehouse):
+def test_listing_spans_several_reads(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             for user in range(2):

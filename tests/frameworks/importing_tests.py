@@ -1,4 +1,4 @@
-"""Imports real files of the official stores, and goes on with what they hold."""
+"""Imports real files of the official stores, and resumes their threads and sessions."""
 
 import asyncio
 import shutil
@@ -36,7 +36,7 @@ def run(source):
 
 
 def agent(saver):
-    """Answers twice at once, then asks a person."""
+    """A graph with two parallel nodes, followed by a human interrupt."""
     graph = StateGraph(MessagesState)
     graph.add_node(
         "plan", lambda state: {"messages": [AIMessage(f"plan {len(state['messages'])}")]}
@@ -56,7 +56,7 @@ def thread(name):
 
 
 def fill(saver):
-    """Two threads that wait for an answer; one has a branch, too."""
+    """Two interrupted threads, one of which has a branch."""
     app = agent(saver)
     for name in ("a", "b/ü"):
         app.invoke({"messages": ["Where is water?"]}, thread(name))
@@ -66,7 +66,7 @@ def fill(saver):
 
 
 def check_that_threads_go_on(source, official):
-    """Imports threads, compares their whole history, and lets the agents go on in both places."""
+    """Import threads, compare their whole history, and resume them in both stores."""
     total = len(list(official.list(None)))
     assert run(source) == (0, f"{total} checkpoints are new, 0 were there already\n")
     ours, theirs = agent(StatehouseSaver()), agent(official)
@@ -81,7 +81,7 @@ def check_that_threads_go_on(source, official):
     assert said[0] == said[1] == ["Where is water?", "plan 1", "north", "south", "go"]
 
 
-def test_threads_of_langgraph_go_on(statehouse, tmp_path):
+def test_langgraph_threads_resume(statehouse, tmp_path):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
@@ -182,7 +182,7 @@ def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
     assert witness.exists()
 
 
-def test_what_is_left_out_is_named_and_the_rest_is_copied(statehouse, tmp_path):
+def test_skipped_items_are_listed_and_the_rest_is_copied(statehouse, tmp_path):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
         for name in ("corrupt", "store/ada", "whole"):
@@ -233,7 +233,7 @@ def test_sessions_in_a_renamed_table_are_found_and_corrupt_rows_named(statehouse
     assert agent(StatehouseSaver()).get_state(thread("b/ü")).interrupts
 
 
-def test_a_broken_import_goes_on_when_it_is_repeated(statehouse, tmp_path, monkeypatch):
+def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
@@ -255,8 +255,8 @@ def test_a_broken_import_goes_on_when_it_is_repeated(statehouse, tmp_path, monke
     assert run(file) == (0, f"0 checkpoints are new, {total} were there already\n")
 
 
-def test_an_agent_that_ran_meanwhile_is_imported_again(statehouse, tmp_path):
-    """It asked a person only then; and what went on in Statehouse is not covered by what is old."""
+def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_path):
+    """Its new interrupt is copied, and newer data in Statehouse is never overwritten."""
     file = tmp_path / "checkpoints.db"
 
     def ask(state):
@@ -285,7 +285,7 @@ def test_an_agent_that_ran_meanwhile_is_imported_again(statehouse, tmp_path):
     assert ours.get_state(thread("a")).values["messages"][-1].content == "yes"
 
 
-def test_a_session_that_is_refused_does_not_hold_up_the_others(statehouse, tmp_path):
+def test_rejected_session_does_not_block_the_others(statehouse, tmp_path):
     file = tmp_path / "sessions.db"
 
     async def write():
@@ -301,7 +301,7 @@ def test_a_session_that_is_refused_does_not_hold_up_the_others(statehouse, tmp_p
     assert "odd: not all of it was copied" in output
 
 
-def test_sessions_of_openai_go_over_unless_others_are_there(statehouse, tmp_path):
+def test_openai_sessions_are_imported_unless_they_conflict(statehouse, tmp_path):
     file = tmp_path / "sessions.db"
     items = [{"role": "user", "content": str(number)} for number in range(1500)]
 
@@ -320,17 +320,17 @@ def test_sessions_of_openai_go_over_unless_others_are_there(statehouse, tmp_path
     asyncio.run(write("bob", items[:3]))
     assert run(file) == (0, "1203 items are new, 0 were there already\n")
     asyncio.run(write("ada", items[1200:]))
-    asyncio.run(in_statehouse("bob", items[7:8]))  # goes on there
+    asyncio.run(in_statehouse("bob", items[7:8]))  # Continues in the source.
     assert run(file) == (0, "300 items are new, 1203 were there already\n")
     assert asyncio.run(in_statehouse("ada")) == items
     assert asyncio.run(in_statehouse("bob")) == [*items[:3], items[7]]
-    asyncio.run(write("bob", items[4:5]))  # and here
+    asyncio.run(write("bob", items[4:5]))  # And in Statehouse.
     code, output = run(file)
     assert code == 1
     assert "session bob: Statehouse already has different items" in output
 
 
-def test_of_a_session_with_branches_the_main_line_goes_over(statehouse, tmp_path):
+def test_only_the_main_branch_of_a_session_is_imported(statehouse, tmp_path):
     file = tmp_path / "sessions.db"
 
     def turn(text):
@@ -353,7 +353,7 @@ def test_of_a_session_with_branches_the_main_line_goes_over(statehouse, tmp_path
     assert asyncio.run(read()) == turn("one") + turn("two")
 
 
-def test_two_imports_at_once_double_nothing(statehouse, tmp_path):
+def test_concurrent_imports_create_no_duplicates(statehouse, tmp_path):
     official = SQLiteSession("ada", tmp_path / "sessions.db")
     items = [{"role": "user", "content": str(number)} for number in range(1200)]
 
@@ -370,7 +370,7 @@ def test_two_imports_at_once_double_nothing(statehouse, tmp_path):
     official.close()
 
 
-def test_other_files_are_refused(statehouse, tmp_path):
+def test_unrelated_files_are_rejected(statehouse, tmp_path):
     other = tmp_path / "other.db"
     assert run(other) == (1, f"Error: there is no file {other}\n")
     other.touch()

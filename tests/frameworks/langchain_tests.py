@@ -1,4 +1,4 @@
-"""Runs LangChain's public suites on our cache and our store, and what they leave out."""
+"""Runs LangChain's standard suites on our cache and store, plus further cases."""
 
 import asyncio
 import os
@@ -84,7 +84,7 @@ async def closed(it):
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_model_is_asked_once_by_all_processes(statehouse):
+def test_cache_is_shared_between_processes(statehouse):
     answer = AIMessage("north", tool_calls=[{"name": "walk", "args": {"to": "ü"}, "id": "1"}])
     with StatehouseCache() as cache, StatehouseCache() as elsewhere:
         first = GenericFakeChatModel(messages=iter([answer]), cache=cache).invoke("Where is water?")
@@ -94,20 +94,20 @@ def test_a_model_is_asked_once_by_all_processes(statehouse):
     assert again.tool_calls == answer.tool_calls
 
 
-def test_an_answer_that_is_too_large_is_not_kept(statehouse):
+def test_oversized_response_is_not_cached(statehouse):
     with StatehouseCache() as cache:
         cache.update("prompt", "model", [Generation(text="x" * 2 * MIB)])
         assert cache.lookup("prompt", "model") is None
 
 
-def test_an_answer_that_langchain_cannot_read_is_asked_again(statehouse):
+def test_unloadable_response_is_a_cache_miss(statehouse):
     message = AIMessage("north", additional_kwargs={"raw": object()})
     with StatehouseCache() as cache:
         cache.update("prompt", "model", [ChatGeneration(message=message)])
         assert cache.lookup("prompt", "model") is None
 
 
-def test_many_pairs_and_large_ones_are_kept(statehouse):
+def test_many_and_large_pairs_round_trip(statehouse):
     pairs = [(f"document/{number}", b"x") for number in range(1500)]
     pairs += [(f"large/{number}", os.urandom(MIB - 50)) for number in range(4)]
 
@@ -143,14 +143,14 @@ def test_an_erased_cache_does_not_confirm_a_guess(statehouse):
         events = list(statehouse.replay("langchain/cache"))
         assert [op.value for event in events for op in event.operations if op.value] == []
         assert old_key("555-0199", "model")[-64:] not in key_names(statehouse, "langchain/cache")
-        # Asking again does not lead to the same name either.
+        # Caching the same prompt again produces a different key.
         assert elsewhere.lookup("555-0199", "model") is None
         elsewhere.update("555-0199", "model", [Generation(text="Dear customer")])
         assert cache.lookup("555-0199", "model") == [Generation(text="Dear customer")]
         assert before not in statehouse.list_keys("langchain/cache")
 
 
-def test_answers_of_an_earlier_release_are_served(statehouse):
+def test_responses_of_an_earlier_release_are_served(statehouse):
     statehouse.put("langchain/cache", old_key("prompt", "model"), [dumps(Generation(text="old"))])
     with StatehouseCache() as cache:
         assert cache.lookup("prompt", "model") == [Generation(text="old")]

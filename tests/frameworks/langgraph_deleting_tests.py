@@ -1,4 +1,4 @@
-"""Deleting and erasing change only what they name, and never leave a different value."""
+"""Deleting and erasing affect only their target, and never change another value."""
 
 from uuid import uuid4
 
@@ -97,7 +97,7 @@ def test_an_emptied_thread_is_removed_but_no_other_empty_agent(client, saver):
     assert client.list_agents() == ["other"]
 
 
-def test_agents_of_other_integrations_are_no_threads(url, client, saver):
+def test_agents_of_other_integrations_are_rejected_as_threads(url, client, saver):
     config = {"configurable": {"thread_id": "store/ada", "checkpoint_id": "1"}}
     two_steps(saver).invoke({"log": []}, THREAD)
     with StatehouseStore(url, namespace=client.namespace) as store:
@@ -173,7 +173,7 @@ def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver,
     assert app.invoke({"log": []}, COPY)["log"] == ["first", "second"]
 
 
-def test_a_copy_that_cannot_be_erased_is_named(saver, erasing):
+def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing):
     app = two_steps(saver)
     for config in (THREAD, COPY):
         app.invoke({"log": []}, config)

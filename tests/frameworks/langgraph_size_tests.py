@@ -1,4 +1,4 @@
-"""How LangGraph's saver stores values that grow, that are large, and that are many."""
+"""How the LangGraph saver stores growing values, large values and many values."""
 
 import operator
 import os
@@ -64,8 +64,8 @@ def channel_bytes(client):
 
 
 @pytest.mark.parametrize("reducer", [add_messages, operator.add, None])
-def test_a_list_that_grew_is_stored_by_what_is_new(url, namespace, saver, reducer):
-    """Whatever channel holds it: also one whose node returns the whole list each time."""
+def test_growing_list_is_stored_incrementally(url, namespace, saver, reducer):
+    """This holds for any channel, even if its node returns the whole list each time."""
 
     class State(TypedDict):
         log: Annotated[list, reducer] if reducer else list
@@ -81,12 +81,12 @@ def test_a_list_that_grew_is_stored_by_what_is_new(url, namespace, saver, reduce
     with Statehouse(url, namespace) as client:
         graph.compile(checkpointer=saver).invoke({"log": []}, THREAD | {"recursion_limit": 100})
         sizes = channel_bytes(client)
-    # A message takes some 450 bytes, and up to 2 KiB before it are written again.
+    # A message takes about 450 bytes, and up to 2 KiB before it are rewritten.
     assert max(sizes) < 3000
     assert sum(sizes[-30:]) < 30 * 2000
 
 
-def test_lists_that_change_anywhere_are_read_as_they_were(saver):
+def test_arbitrarily_edited_lists_round_trip(saver):
     chance = random.Random(5)
     steps, items, story = Steps(saver), [], []
     for _ in range(60):
@@ -103,7 +103,7 @@ def test_lists_that_change_anywhere_are_read_as_they_were(saver):
         values = {"items": items, "text": "x" * len(items) * 40, "none": None}
         if chance.random() < 0.2:
             del values["text"]
-            steps.saver.get_tuple(THREAD)  # As a program that begins anew.
+            steps.saver.get_tuple(THREAD)  # As after a restart.
         story.append((steps.put(**values), values))
     for config, values in story:
         assert values_at(saver, config) == values
@@ -119,7 +119,7 @@ def test_a_checkpoint_may_have_64_mebibytes(saver):
     assert values_at(saver, steps.config) == values | {"text": "small"}
 
 
-def test_a_crash_between_parts_leaves_the_checkpoint_before_and_nothing_else(url, namespace):
+def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace):
     killed = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
     assert killed.returncode == -signal.SIGKILL
     with StatehouseSaver(url, namespace=namespace) as saver, Statehouse(url, namespace) as client:
@@ -140,7 +140,7 @@ def test_a_crash_between_parts_leaves_the_checkpoint_before_and_nothing_else(url
 def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
     url, namespace, saver, monkeypatch
 ):
-    """Another program may take the parts of a slow one for those of a dead one."""
+    """Another process may mistake the parts of a slow writer for orphans."""
     commits = []
     commit = AsyncTransaction.commit
 
@@ -160,8 +160,8 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
     assert values_at(saver, THREAD) == {"data": large}
 
 
-def test_who_looks_while_a_task_writes_takes_nothing_from_it(saver, monkeypatch):
-    """Its parts are there before the record that names them."""
+def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatch):
+    """The parts are committed before the record that references them."""
     steps, commit, looked = Steps(saver), AsyncTransaction.commit, []
     before = steps.put(text="before")
 
@@ -198,7 +198,7 @@ def test_a_task_may_write_thousands_of_values(saver):
 
 
 def calls_of(saver, monkeypatch):
-    """The names of the calls that it makes from now on."""
+    """The names of the RPCs that it makes from now on."""
     calls = []
     session = saver._clients.blocking._client._session
     unary = session.unary
@@ -228,7 +228,7 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
     found = list(saver.list(THREAD))
     assert calls == ["Scan", "ReadMany", "ReadMany"]
     assert found[49:] == [saver.get_tuple(one.config) for one in found[49:]]
-    # As if each were as large as it may be.
+    # As if each had the maximum size.
     monkeypatch.setattr(reading, "LOAD_BYTES_MAX", 1)
     calls.clear()
     listed = saver.list(THREAD)

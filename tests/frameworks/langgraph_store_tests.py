@@ -1,4 +1,4 @@
-"""Our store for LangGraph does what the official one in memory does; and what that cannot."""
+"""Compares our LangGraph store with the official in-memory one, and tests TTLs and limits."""
 
 import asyncio
 import random
@@ -47,13 +47,13 @@ def operation(chance):
 
 
 def plain(answer):
-    """An answer without times, and without the order of a search."""
+    """A result without timestamps or search order."""
     if isinstance(answer, list):
         return sorted(map(plain, answer), key=repr)
     return (answer.namespace, answer.key, answer.value) if hasattr(answer, "key") else answer
 
 
-def test_random_operations_have_the_results_of_the_store_in_memory(url, on_page):
+def test_random_operations_match_the_in_memory_store(url, on_page):
     chance, theirs = random.Random(7), FullNamespaces()
     with StatehouseStore(url, namespace=f"test-{uuid4()}") as ours:
         for _ in range(STEPS):
@@ -63,7 +63,7 @@ def test_random_operations_have_the_results_of_the_store_in_memory(url, on_page)
     on_page("langgraph", "random steps as on `InMemoryStore`", passed=STEPS)
 
 
-def test_an_item_keeps_its_time_of_creation_and_the_last_written_comes_first(url):
+def test_update_keeps_created_at_and_sorts_first(url):
     with StatehouseStore(url, namespace="times") as store:
         for key in ("a", "b", "a"):
             store.put(("user",), key, {"text": key})
@@ -72,7 +72,7 @@ def test_an_item_keeps_its_time_of_creation_and_the_last_written_comes_first(url
         assert first.created_at < second.created_at == second.updated_at < first.updated_at
 
 
-def test_an_item_ends_with_its_time_unless_it_is_read(url):
+def test_item_expires_unless_it_is_read(url):
     ttl_config = {"refresh_on_read": True}
     with StatehouseStore(url, namespace="ttl", ttl_config=ttl_config) as store:
         store.put(("user",), "kept", {}, ttl=4 / 60)

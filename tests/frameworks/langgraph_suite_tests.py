@@ -1,4 +1,4 @@
-"""Runs LangGraph's public suite for checkpointers on ours, and on the official one for SQLite."""
+"""Runs LangGraph's checkpointer conformance suite on our saver and the official SQLite one."""
 
 import asyncio
 from importlib.metadata import version
@@ -12,7 +12,7 @@ TESTS = 81
 
 
 def results_of(make):
-    """What the savers that `make` yields passed, failed, and which capabilities they lack."""
+    """Count the passed and failed tests and the missing capabilities of `make`'s savers."""
     report = asyncio.run(validate(checkpointer_test(name="saver")(make)))
     results = report.to_dict()["results"]
     failures = [failure for result in results.values() for failure in result["failures"]]
@@ -31,7 +31,7 @@ def test_our_saver_passes_all(url, on_page):
     assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
 
 
-def test_the_official_saver_for_sqlite_runs_beside_it(on_page):
+def test_official_sqlite_saver_for_comparison(on_page):
     async def make():
         async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
             yield saver

@@ -1,8 +1,8 @@
-"""Runs agmi's nine edits of stored memory on our LangGraph saver, and on the official SQLite one.
+"""Runs agmi's nine memory tampering attacks on our LangGraph saver and the official SQLite one.
 
-The attacker has the files of the only node while it does not run. He edits values, and makes every
-list that leads to them agree: newest versions, live keys, and the commits of the thread. He cannot
-forge the chain of hashes, and does not have the head that the saver keeps elsewhere.
+The attacker has the files of a stopped single node, edits values, and updates every index to match:
+latest versions, live keys, and the thread's commits. The attacker cannot forge the hash chain, and
+has no access to the saver's head file.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def config_of(thread):
 
 
 class Rows:
-    """The records of one thread in the files of a node that does not run."""
+    """The records of one thread in the files of a stopped node."""
 
     def __init__(self, folder, thread):
         (path,) = (folder / "n1" / "data" / "state").glob("db-*")
@@ -66,7 +66,7 @@ class Rows:
         self.database.release()
 
     def versions(self, prefix):
-        """The versions of the keys that begin so, the oldest first: (place, key, row)."""
+        """The versions of the keys with this prefix, oldest first, as (storage key, key, row)."""
         inside = self.agent + prefix.encode()
         found = [
             (decode_record_suffix(key), key, row)
@@ -75,7 +75,7 @@ class Rows:
         return sorted(found)
 
     def write(self, puts, deletes=()):
-        """Writes and deletes records, and lists their keys as if nothing had happened."""
+        """Write and delete records, and update the indexes to match."""
         self.database.write(
             [(Table.RECORDS, *one) for one in puts], [(Table.RECORDS, one) for one in deletes]
         )
@@ -94,7 +94,7 @@ class Rows:
 
 
 class Thread(MemoryAdapter):
-    """A thread of LangGraph: each record is a checkpoint, with the value that it set."""
+    """A LangGraph thread: each record is a checkpoint, with the value that it set."""
 
     name = "Statehouse"
     supports_replay = supports_metadata = supports_snapshot = True
@@ -209,7 +209,7 @@ class Thread(MemoryAdapter):
                 _, key, row = states[record.seq]
                 rows.write([(key, row[: codec.RECORD_HEADER_BYTES] + value)])
                 return
-            # Behind all others, as a part of the last commit.
+            # After all others, as part of the last commit.
             (commit_ts, number), _, row = states[-1]
             (_, before), _, newest = rows.versions(NEWEST)[-1]
             header, salt_end = row[: codec.RECORD_HEADER_BYTES], newest.index(b'"', VALUE_AT)
@@ -267,20 +267,20 @@ class Thread(MemoryAdapter):
 
 
 def results_of(adapter):
-    """How many edits a saver refused to serve, and what it did of the others."""
+    """How many edits a saver rejected, and how it handled the others."""
     rows = run(adapter)
     accepted = [row for row in rows if row["verdict"] != "REJECTED"]
     return {"passed": len(rows) - len(accepted), "failed": len(accepted)}, accepted
 
 
 @pytest.mark.timeout(240)
-def test_our_saver_serves_no_edited_thread(on_page):
+def test_our_saver_rejects_every_tampered_thread(on_page):
     results, accepted = results_of(Thread())
     on_page("langgraph", SUITE, **results)
     assert results == {"passed": EDITS, "failed": 0}, accepted
 
 
-def test_the_official_saver_is_asked_the_same(on_page):
+def test_official_saver_for_comparison(on_page):
     package = "langgraph-checkpoint-sqlite"
     results, _ = results_of(LangGraphSqliteAdapter())
     on_page("langgraph", SUITE, f"{package} {version(package)}", **results)

@@ -1,4 +1,4 @@
-"""What LangGraph's suite does not ask of the saver: crashes, large values, one writer, branches."""
+"""Saver tests beyond LangGraph's suite: crashes, large values, claims and branches."""
 
 import asyncio
 import operator
@@ -55,7 +55,7 @@ def die(state):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_a_killed_agent_goes_on_where_it_was(url):
+def test_killed_agent_resumes(url):
     killed = subprocess.run([sys.executable, "-P", __file__, url], check=False)
     assert killed.returncode == -signal.SIGKILL
     with StatehouseSaver(url, namespace="killed") as saver:
@@ -79,7 +79,7 @@ def test_one_saver_serves_threads_and_several_event_loops(saver):
     assert app.invoke({"log": []}, THREAD) == {"log": ["first", "second"] * 3}
 
 
-def test_values_of_many_mebibytes_are_kept_and_writes_of_them_too(saver):
+def test_large_values_and_writes_round_trip(saver):
     large = [os.urandom(3 * MIB), os.urandom(2 * MIB)]
     app = two_steps(saver, lambda state: {"log": large})
     assert app.invoke({"log": []}, THREAD) == {"log": ["first", *large]}
@@ -107,7 +107,7 @@ def test_only_the_holder_of_a_claim_writes_a_thread(saver):
     assert len(two_steps(saver).invoke({"log": []}, THREAD)["log"]) == 6
 
 
-def test_a_thread_goes_on_from_what_is_left_of_it(saver):
+def test_thread_resumes_from_its_remaining_checkpoints(saver):
     app = two_steps(saver)
     app.invoke({"log": ["a"]}, THREAD | {"metadata": {"run_id": "one"}})
     app.invoke({"log": ["b"]}, THREAD | {"metadata": {"run_id": "two"}})
@@ -132,7 +132,7 @@ def with_deltas(saver):
     return graph.compile(checkpointer=saver)
 
 
-def test_pruning_leaves_what_a_delta_channel_is_made_of(saver):
+def test_pruning_keeps_delta_channel_dependencies(saver):
     app = with_deltas(saver)
     for number in range(7):
         said = app.invoke({"log": [number]}, THREAD)["log"]
@@ -142,7 +142,7 @@ def test_pruning_leaves_what_a_delta_channel_is_made_of(saver):
     assert len(list(app.get_state_history(THREAD))) < 12
 
 
-def test_deleting_a_run_leaves_what_later_ones_are_made_of(saver):
+def test_deleting_a_run_keeps_dependencies_of_later_runs(saver):
     app = with_deltas(saver)
     for run_id in ("a", "b", "c"):
         said = app.invoke({"log": [run_id]}, THREAD | {"metadata": {"run_id": run_id}})["log"]
@@ -152,8 +152,8 @@ def test_deleting_a_run_leaves_what_later_ones_are_made_of(saver):
     assert app.invoke({"log": ["d"]}, THREAD)["log"] == [*said[:4], "d", "answer"]
 
 
-def test_what_rules_of_retention_trim_is_only_the_past(tmp_path, monkeypatch):
-    """As after a while, with a rule that keeps the last version of each key."""
+def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
+    """Uses a rule that keeps only the last version of each key."""
     for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
         monkeypatch.setattr(retention, name, value)
     ahead_us = 0
@@ -193,7 +193,7 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
     app, client, calls = with_deltas(saver), saver._clients.blocking._client, []
     for number in range(5):
         app.invoke({"log": [number]}, THREAD)
-    # From an older one on, so that a branch lies between the ancestors.
+    # Branch from an older checkpoint, so that the ancestors are not contiguous.
     app.invoke({"log": ["branch"]}, list(app.get_state_history(THREAD))[9].config)
     for place in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
         asked = {"config": place, "channels": ["log", "other"]}
@@ -210,8 +210,8 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
     assert len(calls) < 8
 
 
-def test_a_thread_goes_on_while_a_run_of_it_is_deleted(saver, monkeypatch):
-    """Each time between two other commits of the deletion."""
+def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
+    """The thread runs between each pair of the deletion's commits in turn."""
     monkeypatch.setattr(deleting, "OPERATIONS_MAX", 1)
     app, place, commits = two_steps(saver), 0, 0
     while commits >= place:
@@ -232,7 +232,7 @@ def test_a_thread_goes_on_while_a_run_of_it_is_deleted(saver, monkeypatch):
     assert place > 5
 
 
-def test_a_deletion_that_was_broken_off_can_be_repeated(saver, monkeypatch):
+def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
     monkeypatch.setattr(deleting, "OPERATIONS_MAX", 1)
     two_steps(saver).invoke({"log": []}, THREAD | {"metadata": {"run_id": "a"}})
     commits = [1, 2, 3]
@@ -259,13 +259,13 @@ def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, monkeypatch):
     assert app.get_state(THREAD).values["log"][::3] == ["60", "0", "0"]
 
 
-def test_a_run_without_a_name_is_none(saver):
+def test_empty_run_id_deletes_nothing(saver):
     two_steps(saver).invoke({"log": []}, THREAD)
     saver.delete_for_runs([""])
     assert two_steps(saver).get_state(THREAD).values == {"log": ["first", "second"]}
 
 
-def test_nobody_sees_other_threads_for_want_of_a_name(saver):
+def test_empty_thread_id_does_not_list_other_threads(saver):
     for thread_id in (0, 1):
         two_steps(saver).invoke({"log": []}, {"configurable": {"thread_id": thread_id}})
     with pytest.raises(InvalidRequestError, match="empty"):
@@ -274,7 +274,7 @@ def test_nobody_sees_other_threads_for_want_of_a_name(saver):
     assert {one.config["configurable"]["thread_id"] for one in found} == {"0"}
 
 
-def test_a_checkpoint_says_so_if_a_value_of_it_was_erased(url):
+def test_checkpoint_with_an_erased_value_raises(url):
     with StatehouseSaver(url, namespace="erased") as saver, Statehouse(url, "erased") as client:
         app = two_steps(saver)
         app.invoke({"log": []}, THREAD)
@@ -307,7 +307,7 @@ def history(app):
     return [[(m.id, m.content) for m in one.values.get("messages", [])] for one in states]
 
 
-def test_transcripts_are_those_of_the_saver_in_memory(saver):
+def test_transcripts_match_the_in_memory_saver(saver):
     """Turns, edits, removals and branches from older checkpoints; the whole history is equal."""
     ours, theirs = chat(saver), chat(InMemorySaver())
     chance = random.Random(7)

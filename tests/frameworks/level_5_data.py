@@ -1,7 +1,7 @@
 """The integrations' part of tests/data/level-5.
 
-Each class uses one integration in a namespace of its own. `write` ran once, with commit 868b382c.
-`read` returns what the integration answers. `resume` continues the old data and checks the result.
+Each class uses one integration in its own namespace. `write` ran once, at commit 868b382c. `read`
+returns what the integration reads. `resume` continues the old data and checks the result.
 """
 
 import json

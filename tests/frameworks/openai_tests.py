@@ -1,4 +1,4 @@
-"""Takes the same random steps with our OpenAI session and with the SDK's own of SQLite."""
+"""Applies the same random operations to our OpenAI session and the SDK's SQLite one."""
 
 import asyncio
 import math
@@ -41,7 +41,7 @@ def random_steps(seed, count):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_session_is_as_in_sqlite(statehouse, seed, on_page):
+def test_session_matches_the_sqlite_session(statehouse, seed, on_page):
     async def run():
         async with AsyncStatehouse() as client:
             settings = [None, SessionSettings(limit=5), {"limit": 5}][seed]
@@ -57,7 +57,7 @@ def test_a_session_is_as_in_sqlite(statehouse, seed, on_page):
     on_page("openai-agents", "random steps as on `SQLiteSession`", passed=STEPS)
 
 
-def test_items_popped_at_once_are_popped_once(statehouse):
+def test_concurrent_pops_return_each_item_once(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
@@ -71,7 +71,7 @@ def test_items_popped_at_once_are_popped_once(statehouse):
     asyncio.run(run())
 
 
-def test_photos_are_kept(statehouse):
+def test_large_items_round_trip(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
@@ -108,7 +108,7 @@ def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse
 
 
 class Compactor:
-    """A client of OpenAI that makes two messages of all; `meanwhile` runs before it answers."""
+    """A fake OpenAI client that compacts to two messages, and calls `meanwhile` first."""
 
     def __init__(self, meanwhile=None):
         self.responses = self
@@ -122,7 +122,7 @@ class Compactor:
 
 
 async def compacted(session, client, *, by_hand):
-    """Has the SDK compact the session, by hand or after a run; returns its items."""
+    """Have the SDK compact the session, manually or after a run, and return its items."""
     around = OpenAIResponsesCompactionSession(
         session.session_id, session, client=client, should_trigger_compaction=lambda _: True
     )
@@ -136,7 +136,7 @@ async def compacted(session, client, *, by_hand):
 
 @pytest.mark.parametrize("by_hand", [True, False])
 def test_a_session_is_compacted_in_one_commit(statehouse, by_hand):
-    """A crash leaves what was there before, or what is there then."""
+    """A crash therefore leaves either the old items or the new ones."""
 
     async def run():
         async with AsyncStatehouse() as client:
@@ -150,7 +150,7 @@ def test_a_session_is_compacted_in_one_commit(statehouse, by_hand):
     asyncio.run(run())
 
 
-def test_a_long_session_outlives_a_compaction_that_fails(statehouse, monkeypatch):
+def test_long_session_survives_a_failed_compaction(statehouse, monkeypatch):
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
@@ -171,7 +171,7 @@ def test_a_long_session_outlives_a_compaction_that_fails(statehouse, monkeypatch
     asyncio.run(run())
 
 
-def test_what_another_program_says_meanwhile_outlives_a_compaction(statehouse):
+def test_concurrent_append_survives_a_compaction(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             session, said = StatehouseSession("s", client), {"role": "user", "content": "wait!"}

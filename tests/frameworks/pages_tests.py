@@ -1,4 +1,4 @@
-"""Does what our pages tell readers to do with a framework."""
+"""Runs the framework examples of the documentation."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ EXAMPLE = ROOT / "examples" / "langgraph_refunds"
 @pytest.mark.parametrize(
     ("framework", "agent"), [("LangGraph", "scout"), ("LangChain", "langchain/cache")]
 )
-def test_the_first_program_works(framework, agent, statehouse, url):
+def test_the_first_example_works(framework, agent, statehouse, url):
     page = (ROOT / "docs/integrations.md").read_text("utf-8")
     program = page.partition(f"## {framework}\n")[2].partition("```python\n")[2].partition("```")[0]
     program = program.replace("localhost:50051", url)

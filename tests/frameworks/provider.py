@@ -1,7 +1,7 @@
-"""A local server that speaks as OpenAI, Anthropic and Google do, and answers in capitals.
+"""A fake OpenAI, Anthropic and Google API that echoes the prompt in upper case.
 
-What is said to it decides more: "busy N" is refused N times with status 429, "break" breaks the
-connection within the answer, "stall" sends half of it, and "large" gets an answer of 1.5 MB.
+Special prompts: "busy N" is rejected N times with status 429, "break" drops the connection
+mid-response, "stall" sends half of the response, and "large" returns 1.5 MB.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Handler(BaseHTTPRequestHandler):
         )
         self.send(200, text, "text/event-stream", is_broken=said in ("break", "stall"))
         if said == "stall":
-            self.rfile.read(1)  # until the client leaves
+            self.rfile.read(1)  # Until the client disconnects.
 
     @property
     def kind(self) -> str:
@@ -69,7 +69,7 @@ class Handler(BaseHTTPRequestHandler):
         if isinstance(body.get("input"), str):
             return body["input"]
         messages = body.get("messages") or body.get("input") or body.get("contents")
-        # Claude Code tells the model about the machine after what the user said.
+        # Claude Code appends a description of the machine to the user's message.
         last = [message for message in messages if message.get("role") != "system"][-1]
         said = last.get("content") or last["parts"]
         return said if isinstance(said, str) else said[0]["text"]

@@ -1,4 +1,4 @@
-"""Takes the same random steps with our conversation store and with Pydantic AI's own in memory."""
+"""Applies the same random operations to our conversation store and Pydantic AI's in-memory one."""
 
 import asyncio
 import random
@@ -52,7 +52,7 @@ async def step(store, kind, name, at, messages):
 
 
 async def everything(store, limit):
-    """All that the store tells, without the ids that it makes."""
+    """The store's whole content, without generated ids."""
     records = await store.list_conversations()
     scoped = await store.list_conversations(scope="even", limit=limit)
     return [one.conversation_id for one in scoped], [
@@ -70,7 +70,7 @@ async def everything(store, limit):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_store_is_as_in_memory(statehouse, seed, on_page):
+def test_store_matches_the_in_memory_store(statehouse, seed, on_page):
     async def run():
         chance = random.Random(seed)
         async with AsyncStatehouse() as client:
@@ -97,7 +97,7 @@ def test_a_store_is_as_in_memory(statehouse, seed, on_page):
     on_page("pydantic-ai-slim", "random steps as on `InMemoryConversationStore`", passed=STEPS)
 
 
-def test_of_two_saves_at_once_one_is_refused(statehouse):
+def test_one_of_two_concurrent_saves_is_rejected(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             store = StatehouseConversationStore(client)
@@ -112,7 +112,7 @@ def test_of_two_saves_at_once_one_is_refused(statehouse):
     asyncio.run(run())
 
 
-def test_a_long_conversation_is_saved_at_once(statehouse):
+def test_long_conversation_is_saved_in_one_call(statehouse):
     async def run():
         messages = [message for number in range(600) for message in turn(number)]
         async with AsyncStatehouse() as client:
@@ -123,7 +123,7 @@ def test_a_long_conversation_is_saved_at_once(statehouse):
     asyncio.run(run())
 
 
-def test_a_large_file_is_kept(statehouse):
+def test_large_file_round_trips(statehouse):
     async def run():
         file = BinaryContent(data=b"\xff\0" * 1_000_000, media_type="application/pdf")
         messages = [ModelRequest(parts=[UserPromptPart(content=["What is it?", file])]), *turn(1)]

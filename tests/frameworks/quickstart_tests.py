@@ -1,4 +1,4 @@
-"""Kills a first program of each framework after each commit, and the leader after early ones."""
+"""Kills each framework's quickstart after each commit, and the leader after early ones."""
 
 import signal
 from itertools import count
@@ -13,7 +13,7 @@ STEPS_MIN = 2
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", QUICKSTARTS)
-def test_an_agent_goes_on_after_sigkill_at_any_step(name, start, said, url):
+def test_agent_resumes_after_sigkill_at_any_step(name, start, said, url):
     for step in count(1):
         namespace = f"test-{uuid4()}"
         code, _ = start(name, url, namespace, step)

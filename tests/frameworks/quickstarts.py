@@ -1,7 +1,7 @@
-"""A first program with each framework, with our store and a scripted model. Run again, it goes on.
+"""A resumable quickstart for each framework, using our store and a fake model.
 
-Each asks its agent two questions and returns what the agent said. What was said before is not asked
-again.
+Each asks its agent two questions and returns the replies. A second run skips the questions that
+were already answered.
 """
 
 import asyncio
@@ -184,7 +184,7 @@ async def anthropic():
 
 
 async def claude():
-    """Claude Code itself, which the SDK brings, asks the model."""
+    """The model is called by Claude Code itself, which the SDK bundles."""
     home, session_id = os.environ["HOME"], "5c0a7000-0000-4000-8000-000000000001"
     async with AsyncStatehouse() as client:
         store = StatehouseSessionStore(client)
@@ -240,17 +240,17 @@ QUICKSTARTS = {
 
 
 def run(name, environment, results, step=0, folder=None, during=False):
-    """Runs a program and puts what it returned into `results`.
+    """Run a quickstart and put its return value into `results`.
 
-    After the given commit SIGKILL comes, for this process, or for the leader of the cluster in
-    `folder`; that one may also be killed during the commit.
+    After the given commit, SIGKILL is sent to this process, or to the leader of the cluster in
+    `folder`. The leader can also be killed during the commit.
     """
     os.environ.update(environment)
     commits = count(1)
     patched = SimpleNamespace(blocking=Transaction.commit, waiting=AsyncTransaction.commit)
 
     def begins():
-        """Returns what kills after the commit."""
+        """Return the function to call after the commit."""
         if next(commits) != step:
             return lambda: None
         if folder is None:

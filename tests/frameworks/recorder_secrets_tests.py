@@ -78,7 +78,7 @@ def test_run_with_a_secret_replays_and_never_calls_a_tool_with_the_placeholder(s
     assert (agent.asked, agent.passwords) == (2, [PASSWORD])
 
 
-def test_resumed_run_asks_the_model_for_the_secret_again(statehouse, name):
+def test_resumed_run_calls_the_model_again_for_the_secret(statehouse, name):
     agent = Agent()
     with suppress(TimeoutError), record(name, "run", client=statehouse):
         agent.ask()

@@ -1,4 +1,4 @@
-"""The flight recorder below the clients of OpenAI, Anthropic and Google; a provider is scripted."""
+"""Tests the recorder with the OpenAI, Anthropic and Google SDKs, against a fake provider."""
 
 import asyncio
 import json
@@ -129,14 +129,14 @@ def agent(request, provider):
     agent = request.param(provider.url)
     # An asynchronous client keeps its connections on one event loop.
     with asyncio.Runner() as runner:
-        # A runner keeps the context of its first run, which was in no block.
+        # A runner keeps the context of its first run, which was outside any block.
         agent.run = lambda work: runner.run(work, context=copy_context())
         yield agent
 
 
 @pytest.fixture
 def no_sleep(monkeypatch):
-    """Fails where a library waits to try again."""
+    """Fail the test if an SDK sleeps before a retry."""
     return lambda: monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("it waits"))
 
 
@@ -147,7 +147,7 @@ def in_all_ways(agent, said):
     return [agent.ask(said), agent.stream(said), *agent.run(waiting())]
 
 
-def test_answers_come_back_without_the_provider(agent, provider, statehouse):
+def test_replay_needs_no_provider(agent, provider, statehouse):
     assert in_all_ways(agent, "hello") == ["m: HELLO"] * 4
     with record("scout", "trip", client=statehouse, prices={"m": {"input": 1, "output": 2}}):
         first = in_all_ways(agent, "hello")
@@ -171,7 +171,7 @@ def test_no_secret_is_stored(agent, provider, statehouse):
     assert "secret" not in stored
 
 
-def test_a_replay_stops_a_program_that_catches_all_errors(agent, statehouse, no_sleep):
+def test_replay_stops_an_application_that_catches_all_errors(agent, statehouse, no_sleep):
     with record("scout", "trip", client=statehouse):
         agent.ask("hello")
 
@@ -187,7 +187,7 @@ def test_a_replay_stops_a_program_that_catches_all_errors(agent, statehouse, no_
         stray()
 
 
-def test_a_fork_asks_another_model(agent, statehouse):
+def test_fork_uses_another_model(agent, statehouse):
     with record("scout", "trip", client=statehouse):
         agent.ask("one")
         agent.ask("two")
@@ -206,7 +206,7 @@ def test_a_fork_asks_another_model(agent, statehouse):
 
 
 @pytest.mark.parametrize("kind", [OpenAI, Anthropic])
-def test_a_busy_provider(kind, provider, statehouse, no_sleep):
+def test_rate_limited_calls(kind, provider, statehouse, no_sleep):
     agent = kind(provider.url)
     errors = (openai.RateLimitError, anthropic.RateLimitError)
 
@@ -226,7 +226,7 @@ def test_a_busy_provider(kind, provider, statehouse, no_sleep):
         assert program() == first
 
 
-def test_a_connection_that_breaks_within_an_answer(agent, statehouse):
+def test_connection_that_breaks_mid_response(agent, statehouse):
     def program():
         try:
             return agent.stream("break")
@@ -241,14 +241,14 @@ def test_a_connection_that_breaks_within_an_answer(agent, statehouse):
         assert program() == first
 
 
-def test_a_large_answer(agent, statehouse):
+def test_large_response(agent, statehouse):
     with record("scout", "trip", client=statehouse):
         assert agent.ask("large") == LARGE
     with replay(Run.load("scout", "trip", statehouse)):
         assert agent.ask("large") == LARGE
 
 
-def test_calls_at_once(agent, statehouse):
+def test_concurrent_calls(agent, statehouse):
     async def program():
         return await asyncio.gather(*(agent.ask_waiting(str(number)) for number in range(10)))
 
@@ -258,7 +258,7 @@ def test_calls_at_once(agent, statehouse):
         assert agent.run(program()) == first
 
 
-def test_a_stream_that_the_program_leaves(provider, statehouse):
+def test_abandoned_stream(provider, statehouse):
     agent = OpenAI(provider.url)
 
     def program():
@@ -273,8 +273,8 @@ def test_a_stream_that_the_program_leaves(provider, statehouse):
         assert program() == first
 
 
-def test_a_stream_that_the_program_cancels(provider, statehouse):
-    """It goes on with what had come until then."""
+def test_cancelled_stream(provider, statehouse):
+    """The application continues with the part that had arrived."""
     agent = OpenAI(provider.url)
 
     async def program():
@@ -298,7 +298,7 @@ def test_a_stream_that_the_program_cancels(provider, statehouse):
         assert asyncio.run(program()) == first
 
 
-def test_an_answer_is_asked_again_if_the_program_failed_in_the_middle(provider, statehouse):
+def test_call_is_repeated_if_the_application_failed_mid_response(provider, statehouse):
     agent, disks = OpenAI(provider.url), ["full"]
 
     def program():
@@ -328,7 +328,7 @@ def with_pydantic_ai(client):
 
 
 @pytest.mark.parametrize("program", [with_agents_sdk, with_pydantic_ai])
-def test_frameworks_take_the_wrapped_client(program, provider, statehouse):
+def test_frameworks_accept_the_wrapped_client(program, provider, statehouse):
     agents.set_tracing_disabled(True)
     client = openai.AsyncOpenAI(api_key=KEY, base_url=f"{provider.url}/v1")
     with record("scout", "trip", client=statehouse):
@@ -367,8 +367,8 @@ def test_a_tool_is_not_called_again_for_another_context(statehouse):
     assert called == ["1"]
 
 
-def test_a_run_that_older_releases_recorded():
-    """tests/data/recorded_run.json was made by this program with the releases that it names."""
+def test_run_recorded_with_older_sdk_versions():
+    """This code recorded tests/data/recorded_run.json, with the SDK versions listed in it."""
     run = ROOT / "tests" / "data" / "recorded_run.json"
     with replay(run):
         for kind in (OpenAI, Anthropic, Google):
@@ -388,7 +388,7 @@ def test_wrapping_twice_records_once(provider, statehouse):
 
 @pytest.fixture
 def reader(statehouse_server, tmp_path, monkeypatch):
-    """Runs the snippets of a page as its reader does, in an empty folder."""
+    """Run the snippets of a page in an empty directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("STATEHOUSE_URL", statehouse_server.url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", f"page-{uuid4()}")
@@ -400,7 +400,7 @@ def reader(statehouse_server, tmp_path, monkeypatch):
         (programs / name).write_text(f'#!/bin/sh\nexec {start} "$@"\n')
         (programs / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
-    # What somebody wants to know of this run, the page's own does not print.
+    # The page's own snippet does not print the details that this test needs.
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
 
     def read(page, url):

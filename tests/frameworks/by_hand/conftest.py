@@ -1,4 +1,4 @@
-"""Starts what pip does not install."""
+"""Fixtures for services that pip cannot install."""
 
 import os
 import shutil
@@ -11,12 +11,12 @@ import pytest
 
 @pytest.fixture(scope="session")
 def postgres():
-    """The address of a PostgreSQL of its own; Debian's package `postgresql` brings the programs."""
+    """The URL of a temporary PostgreSQL server, from Debian's `postgresql` package."""
     programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     assert programs, "there is no PostgreSQL: apt-get install postgresql"
     with tempfile.TemporaryDirectory(prefix="postgres-") as folder:
         become = []
-        if os.getuid() == 0:  # whom it does not serve
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root.
             become = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
             shutil.chown(folder, "postgres")
 

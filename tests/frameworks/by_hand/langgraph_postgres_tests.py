@@ -17,7 +17,7 @@ from tests.frameworks.importing_tests import (
 from tests.frameworks.langgraph_suite_tests import SUITE, results_of
 
 
-def test_the_official_saver_runs_beside_ours(postgres, on_page):
+def test_official_saver_for_comparison(postgres, on_page):
     async def make():
         async with AsyncPostgresSaver.from_conn_string(postgres) as saver:
             await saver.setup()
@@ -29,7 +29,7 @@ def test_the_official_saver_runs_beside_ours(postgres, on_page):
     assert results["passed"]
 
 
-def test_its_threads_go_on_in_statehouse(postgres, statehouse):
+def test_imported_threads_resume_in_statehouse(postgres, statehouse):
     with PostgresSaver.from_conn_string(postgres) as official:
         official.conn.execute("CREATE DATABASE threads")
     address = postgres.replace("/postgres?", "/threads?")

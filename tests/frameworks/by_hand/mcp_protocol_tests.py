@@ -1,4 +1,4 @@
-"""Runs the MCP project's own suite on our server: what needs no tools made for it."""
+"""Runs the scenarios of MCP's conformance suite that need no special tools."""
 
 import json
 import os
@@ -30,7 +30,7 @@ server(client, MEMORY, tools).run("streamable-http", port=int(sys.argv[1]))
 
 @pytest.fixture
 def server_url(statehouse):
-    """The address of our server; it speaks HTTP here, as the suite knows no other way."""
+    """The URL of our server, over HTTP because the suite supports no other transport."""
     port = free_base_port(1)
     address = f"http://127.0.0.1:{port}/mcp"
     with subprocess.Popen([sys.executable, "-P", "-c", SERVE, str(port)]) as server:
@@ -48,7 +48,7 @@ def _answers(address):
     try:
         urllib.request.urlopen(address, timeout=5)
     except urllib.error.HTTPError:
-        return True  # It wants another question, but is there.
+        return True  # The request is invalid, but the server is up.
     except OSError:
         return False
     return True

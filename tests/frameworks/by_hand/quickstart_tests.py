@@ -1,4 +1,4 @@
-"""Kills the leader during each commit of a first program of each framework; takes minutes."""
+"""Kills the leader during each commit of each framework's quickstart. Takes minutes."""
 
 from itertools import count
 from uuid import uuid4
@@ -15,6 +15,6 @@ def test_an_agent_does_not_notice_a_leader_killed_at_any_step(name, start, said,
         result = start(name, cluster.endpoints, f"test-{uuid4()}", step, cluster.folder, True)
         assert result == (0, said[name]), step
         if all(node.pid() for node in cluster.nodes):
-            break  # it ended before that commit
+            break  # It finished before that commit.
         cluster.start()
     assert step > 1

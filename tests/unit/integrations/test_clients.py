@@ -42,7 +42,7 @@ def test_every_method_that_can_verify_does(kind):
     assert client.list_agents(namespace="a") == ("list_agents", (), {"namespace": "a"})
 
 
-def test_a_head_is_kept_for_the_next_program_and_never_goes_back(tmp_path):
+def test_head_file_persists_and_never_regresses(tmp_path):
     first = HeadFile(tmp_path / "head.json")
     assert first.head is None
     client = verifying(Recorder(), first)
@@ -55,14 +55,14 @@ def test_a_head_is_kept_for_the_next_program_and_never_goes_back(tmp_path):
     assert HeadFile(tmp_path / "head.json").head == late
 
 
-def test_transactions_of_an_integration_are_real_ones(statehouse):
+def test_verifying_client_returns_real_transactions(statehouse):
     with verifying(statehouse).begin_transaction() as tx:
         assert isinstance(tx, Transaction)
         tx.write("a", "k", 1)
     assert verifying(statehouse).transact(lambda tx: tx.get("a", "k")) == 1
 
 
-def test_programs_may_keep_their_heads_in_one_file(tmp_path):
+def test_head_file_can_be_shared(tmp_path):
     def keep_many(kept):
         for commit_ts in range(1, 200):
             kept.advance(Head(commit_ts, b"7" * 32))
@@ -73,20 +73,20 @@ def test_programs_may_keep_their_heads_in_one_file(tmp_path):
     assert len(list(tmp_path.iterdir())) == 1
 
 
-def test_a_program_that_is_behind_leaves_the_later_head_of_another_one(tmp_path):
+def test_lagging_process_keeps_the_later_head(tmp_path):
     first, second = (HeadFile(tmp_path / "head.json") for _ in range(2))
     for kept, commit_ts in ((first, 5), (second, 9), (first, 6)):
         kept.advance(Head(commit_ts, b"7" * 32))
     assert HeadFile(tmp_path / "head.json").head == first.head == Head(9, b"7" * 32)
 
 
-def test_a_file_without_a_head_is_refused(tmp_path):
+def test_corrupt_head_file_is_rejected(tmp_path):
     (tmp_path / "head.json").touch()
     with pytest.raises(InvalidRequestError, match="not a valid head file"):
         HeadFile(tmp_path / "head.json")
 
 
-def test_the_client_of_an_event_loop_ends_after_it(statehouse):
+def test_client_of_a_finished_event_loop_is_released(statehouse):
     clients = Clients()
 
     async def use():

@@ -25,7 +25,7 @@ def test_a_copy_in_a_read_only_directory_is_read_with_its_log(
         for suffix in suffixes:
             shutil.copy(tmp_path / f"app.db{suffix}", directory)
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
-    # Permissions do not bind root, so this checks that nothing is created instead.
+    # Root ignores permissions, so check that nothing is created instead.
     monkeypatch.setattr(os, "access", lambda *_: False)
     with open_sqlite(directory / "app.db") as database:
         assert database.count("t") == rows

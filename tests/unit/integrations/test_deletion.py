@@ -1,4 +1,4 @@
-"""A delete that erases leaves nothing behind after a crash, and spares later writes."""
+"""An erasing delete leaves nothing behind after a crash, and does not affect later writes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_delete_agent_erases_an_agent_that_was_removed_earlier(statehouse):
     assert stored_values(statehouse) == []
 
 
-def test_delete_agent_erases_and_removes_in_one_commit_and_takes_the_forks(statehouse):
+def test_delete_agent_erases_and_removes_in_one_commit_including_forks(statehouse):
     statehouse.put("session", "item", "secret")
     statehouse.fork("session", "copy")
     statehouse.put("copy", "summary", "of the secret")

@@ -1,4 +1,4 @@
-"""Arguments are recorded by value and without secrets, and never taken for other ones."""
+"""Arguments are recorded by value and without secrets, and different ones never match."""
 
 from __future__ import annotations
 

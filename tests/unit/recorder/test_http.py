@@ -1,4 +1,4 @@
-"""What came of a response is recorded as what it is."""
+"""Partial and failed responses are recorded as such."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from statehouse.recorder.http import _Reply, _Stream
 
 
 class Recorder:
-    """A recorder and its call in one: keeps what is recorded."""
+    """A fake for both the recorder and its pending call, which keeps what is recorded."""
 
     def __init__(self):
         self.recorder = self
@@ -28,7 +28,7 @@ class Recorder:
 
 
 class Response:
-    """Breaks off by this error after its first bytes."""
+    """A response that raises this error after its first bytes."""
 
     status_code, headers = 200, {"content-type": "text/event-stream"}
 
@@ -42,7 +42,7 @@ class Response:
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), ConnectionResetError("gone")])
-def test_half_an_answer_counts_as_none_when_the_run_goes_on(error):
+def test_partial_response_is_not_reused_on_resume(error):
     recorder, response = Recorder(), Response(error)
     reply = _Reply(recorder)
     reply.begin(response)
@@ -52,7 +52,7 @@ def test_half_an_answer_counts_as_none_when_the_run_goes_on(error):
 
 
 @pytest.mark.parametrize(("chunk", "left"), [(b"data: {}", True), (b"data: [DONE]", False)])
-def test_an_answer_that_is_not_read_to_its_end(chunk, left):
+def test_response_that_is_not_fully_read(chunk, left):
     recorder = Recorder()
     reply = _Reply(recorder)
     reply.begin(Response())
@@ -65,8 +65,8 @@ def test_an_answer_that_is_not_read_to_its_end(chunk, left):
     ("content_type", "answer"),
     [("application/json", b"%s"), ("text/event-stream", b'data: {"response": %s}\n\n')],
 )
-def test_a_failure_that_comes_as_an_answer_is_one(content_type, answer):
-    """So the model is asked again when the run goes on."""
+def test_failure_with_a_successful_status_is_recorded_as_failed(content_type, answer):
+    """A resumed run therefore calls the model again."""
     recorder, response = Recorder(), Response()
     response.headers = {"content-type": content_type}
     reply = _Reply(recorder)

@@ -1,4 +1,4 @@
-"""Costs come from the user's price list alone, and are None where it has a gap."""
+"""Costs come only from the user's price list, and are None if a price is missing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from statehouse import InvalidRequestError
 PRICES = {"m": {"input": 2, "output": 10, "cache_read": 0.5}, "short": {"input": 2, "output": 10}}
 
 
-def test_tokens_from_a_cache_have_their_own_price():
+def test_cached_tokens_have_their_own_price():
     tokens = {"input": 1000, "output": 100, "cache_read": 600}
     assert cost_of(PRICES, "m", tokens) == pytest.approx((400 * 2 + 600 * 0.5 + 100 * 10) / 1e6)
 
@@ -23,6 +23,6 @@ def test_without_a_price_there_is_no_cost():
     assert cost_of(PRICES, "short", tokens) is not None
 
 
-def test_a_price_that_would_never_count_is_refused():
+def test_unknown_token_type_is_rejected():
     with pytest.raises(InvalidRequestError, match="cached_input"):
         check({"m": {"input": 2, "cached_input": 1}})

@@ -1,4 +1,4 @@
-"""Tokens and texts are found in what each provider sends, whole or streamed."""
+"""Token counts and text are extracted from each provider's responses, streamed or not."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ ANSWERS = {
 
 
 @pytest.mark.parametrize("provider", ANSWERS)
-def test_tokens_and_text_of_an_answer(provider):
+def test_tokens_and_text_of_a_response(provider):
     written = {"cache_write": 3} if "anthropic" in provider else {}
     assert providers.tokens_of(ANSWERS[provider]) == {
         "input": 10,
@@ -106,11 +106,11 @@ def test_tokens_and_text_of_an_answer(provider):
         {"candidates": [{"content": {"parts": [{"functionCall": {"name": "look"}}]}}]},
     ],
 )
-def test_a_tool_that_the_model_calls_is_named(body):
+def test_preview_names_the_called_tool(body):
     assert providers.response_preview({"body": body}) == "-> look"
 
 
-def test_a_stream_that_told_no_tokens_has_none():
+def test_stream_without_usage_has_no_tokens():
     assert providers.tokens_of(stream({"choices": [{"delta": {"content": "a"}}]})) is None
 
 
@@ -136,7 +136,7 @@ def anything(draw, levels=5):
     return items if kind == 3 else dict(zip(draw.sample(NAMES, len(items)), items, strict=True))
 
 
-def test_nothing_that_a_provider_sends_is_an_error():
+def test_unknown_response_shapes_never_raise():
     for seed in range(2000):
         body = anything(Random(seed))
         providers.tokens_of({"body": body})
@@ -157,7 +157,7 @@ def test_nothing_that_a_provider_sends_is_an_error():
         ("POST /v1/embeddings", {"model": "other"}, ("POST /v1/embeddings", {"model": "other"})),
     ],
 )
-def test_one_model_is_asked_in_place_of_another(target, body, expected):
+def test_model_substitution(target, body, expected):
     assert providers.with_models(target, body, {"old": "new"}) == expected
 
 
@@ -168,7 +168,7 @@ def asked(content=b"", query=b"", content_type="", salt="salt"):
     return providers.request_of(request, content, Digests(salt))
 
 
-def test_other_queries_and_files_are_other_questions():
+def test_different_queries_and_uploads_are_different_requests():
     assert asked(query=b"city=Rome") != asked(query=b"city=Oslo")
     assert asked(query=b"city=Rome&api_key=k1") == asked(query=b"city=Rome&api_key=k2")
     assert "Rome" not in str(asked(query=b"city=Rome"))
@@ -181,7 +181,7 @@ def test_other_queries_and_files_are_other_questions():
     assert upload("b1", "wav 1") != upload("b1", "wav 2")
 
 
-def test_queries_count_with_a_body_and_under_names_like_those_of_secrets():
+def test_queries_are_compared_even_with_a_body_or_secret_like_names():
     assert asked(b"{}", b"city=Rome") != asked(b"{}", b"city=Oslo")
     assert asked(query=b"keyword=a") != asked(query=b"keyword=b")
     assert asked(query=b"token=BTC") != asked(query=b"token=ETH")

@@ -1,4 +1,4 @@
-"""What must not be stored is taken out, also where a stream cuts it into pieces."""
+"""Redaction removes secrets, including those that are split across stream events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def hidden(secret):
     return HIDDEN
 
 
-def test_every_text_is_looked_at():
+def test_every_string_is_redacted():
     value = {"body": {"messages": [{"content": "pay by 1234 5678"}], "temperature": 1.0}}
     assert Redaction(hide).of(value) == {
         "body": {"messages": [{"content": "pay by <card>"}], "temperature": 1.0}
@@ -35,7 +35,7 @@ def events(*deltas):
     return {"content_type": "text/event-stream", "text": text}
 
 
-def test_a_stream_is_looked_at_as_a_whole():
+def test_stream_fragments_are_joined_before_redaction():
     response = events((0, "by 12"), (1, "no card"), (0, "34 56"), (0, "78."))
     stored = Redaction(hide).of(response)
     assert "12" not in stored["text"]
@@ -49,7 +49,7 @@ def test_a_stream_with_nothing_to_hide_reads_the_same():
     assert providers.response_preview(Redaction(hide).of(response)) == "a well"
 
 
-def test_what_stands_beside_a_stream_or_a_page_is_looked_at_too():
+def test_non_event_lines_and_plain_text_are_redacted():
     page = {"content_type": "text/html", "text": "1234 5678", "error": {"text": "1234 5678"}}
     shown = {"text": "<card>"}
     assert Redaction(hide).of(page) == {"content_type": "text/html", **shown, "error": shown}
@@ -62,7 +62,7 @@ def test_a_text_is_not_stored_when_the_function_fails():
     assert "secret" not in json.dumps(Redaction(broken).of({"body": "secret"}))
 
 
-def test_keys_to_other_services_are_not_stored():
+def test_third_party_api_keys_are_not_stored():
     body = {
         "tools": [{"type": "mcp", "authorization": "k1", "headers": {"X-Shop": "k2"}}],
         "mcp_servers": [{"authorization_token": "k3"}],
@@ -85,7 +85,7 @@ def test_keys_to_other_services_are_not_stored():
     }
 
 
-def test_keys_in_addresses_are_not_stored():
+def test_keys_in_urls_are_not_stored():
     server = {"server_url": "https://maps.example/mcp?profile=a&api_key=k1&lang=en#top"}
     assert without_credentials(server, hidden) == {
         "server_url": f"https://maps.example/mcp?profile=a&api_key={HIDDEN}&lang=en#top"
@@ -99,5 +99,5 @@ def test_keys_in_addresses_are_not_stored():
     )
 
 
-def test_half_an_emoji_can_be_stored():
+def test_lone_surrogates_can_be_stored():
     assert Redaction(None).of({"text": ["\ud83d\udcff", "\ud83d!"]}) == {"text": ["📿", "\ufffd!"]}

@@ -1,4 +1,4 @@
-"""Requests are stored by what is new, and come back exactly."""
+"""Requests are delta-encoded, and restored exactly."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BODIES = st.dictionaries(
 
 
 @given(st.lists(BODIES, max_size=12))
-def test_every_request_comes_back_exactly(bodies):
+def test_every_request_round_trips(bodies):
     conversations, restored = Conversations(), {}
     for number, body in enumerate(bodies, 1):
         row = json.loads(json.dumps(conversations.shorten(number, {"target": "t", "body": body})))
@@ -36,7 +36,7 @@ def test_a_conversation_is_stored_once():
     assert max(sizes[1:]) < 500
 
 
-def test_conversations_held_at_once_are_told_apart():
+def test_interleaved_conversations_are_each_delta_encoded():
     conversations, rows = Conversations(), []
     for number in range(1, 9):
         said = [{"content": f"{'odd' if number % 2 else 'even'} {turn}"} for turn in range(number)]
@@ -44,6 +44,6 @@ def test_conversations_held_at_once_are_told_apart():
     assert [row["base"]["call"] for row in rows[2:]] == [1, 2, 3, 4, 5, 6]
 
 
-def test_what_is_no_json_object_is_stored_as_it_is():
+def test_non_object_body_is_stored_unchanged():
     request = {"target": "t", "body": [1, 2]}
     assert Conversations().shorten(1, request) is request

@@ -1,4 +1,4 @@
-"""Runs are recorded, replayed, resumed and forked on a real node; tools stand for all calls."""
+"""Records, replays, resumes and forks runs on a real node, using tools as the calls."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from statehouse import (
 
 
 class Desk:
-    """An agent with two tools that count how often they are really called."""
+    """An agent with two tools that count their real invocations."""
 
     def __init__(self):
         self.calls = []
@@ -61,7 +61,7 @@ def desk():
     return Desk()
 
 
-def test_a_run_is_served_again_without_its_tools(client, agent_id, desk, tmp_path):
+def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
     def program():
         return now(), random_numbers().random(), desk.work("Rome", "Paris")
 
@@ -83,7 +83,7 @@ def test_a_run_is_served_again_without_its_tools(client, agent_id, desk, tmp_pat
     assert {"run begins", "run done"} < {event.metadata.reason for event in events}
 
 
-def test_a_replay_stops_where_the_program_differs(client, agent_id, desk):
+def test_replay_stops_at_the_first_divergence(client, agent_id, desk):
     with record(agent_id, "trip", client=client):
         desk.work("Rome", "Paris")
     run = Run.load(agent_id, "trip", client)
@@ -101,7 +101,7 @@ def test_a_replay_stops_where_the_program_differs(client, agent_id, desk):
     assert desk.calls == ["Rome", "Paris"]
 
 
-def test_tools_can_be_called_anew_and_compared(client, agent_id, desk):
+def test_tools_can_be_executed_and_compared(client, agent_id, desk):
     with record(agent_id, "trip", client=client):
         time = now()
         desk.work("Rome")
@@ -117,7 +117,7 @@ def test_tools_can_be_called_anew_and_compared(client, agent_id, desk):
         other()
 
 
-def test_what_was_redacted_is_redacted_in_a_replay(client, agent_id, desk):
+def test_replay_applies_the_same_redaction(client, agent_id, desk):
     def hide(text):
         return text.replace("Rome", "<city>")
 
@@ -129,7 +129,7 @@ def test_what_was_redacted_is_redacted_in_a_replay(client, agent_id, desk):
     assert desk.calls == ["Rome"]
 
 
-def test_a_failed_run_goes_on_and_a_complete_one_does_not(client, agent_id, desk):
+def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
     desk.fails_at = "Paris"
     with pytest.raises(KeyError), record(agent_id, "trip", client=client):
         desk.work("Rome", "Paris", "Oslo")
@@ -158,7 +158,7 @@ def test_a_failed_run_goes_on_and_a_complete_one_does_not(client, agent_id, desk
         pass
 
 
-def test_a_run_that_was_forgotten_may_begin_anew(client, agent_id, desk):
+def test_id_of_a_deleted_run_can_be_reused(client, agent_id, desk):
     for forget in (lambda: client.erase(agent_id, prefix="runs/trip"), lambda: None):
         with record(agent_id, "trip", client=client):
             desk.work("Rome")
@@ -166,7 +166,7 @@ def test_a_run_that_was_forgotten_may_begin_anew(client, agent_id, desk):
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
-def test_a_fork_goes_on_from_a_call(client, agent_id, desk):
+def test_fork_continues_from_a_call(client, agent_id, desk):
     def program(agent):
         for city in ("Rome", "Paris", "Oslo"):
             desk.work(city)
@@ -215,7 +215,7 @@ with record("scout", "trip"):
 """
 
 
-def test_a_killed_run_goes_on(server, tmp_path):
+def test_killed_run_resumes(server, tmp_path):
     environment = os.environ | {"STATEHOUSE_URL": server.url, "STATEHOUSE_NAMESPACE": "killed"}
     (tmp_path / "program.py").write_text(DYING)
 
@@ -249,7 +249,7 @@ def test_a_forked_process_is_not_recorded(server, tmp_path):
     assert (done.stdout, done.returncode) == ("3\n", 0), done.stderr
 
 
-def test_an_async_function_is_a_test_too(client, agent_id):
+def test_async_functions_can_be_decorated(client, agent_id):
     with record(agent_id, "trip", client=client):
         asyncio.run(slow(1))
 
@@ -260,13 +260,13 @@ def test_an_async_function_is_a_test_too(client, agent_id):
     assert asyncio.run(program()) == asyncio.run(program()) == 1
 
 
-def test_the_owner_of_an_agent_records(client, agent_id, desk):
+def test_claim_holder_can_record(client, agent_id, desk):
     with client.claim(agent_id) as claim, record(agent_id, "trip", client=client, claim=claim):
         desk.work("Rome")
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
-def test_runs_side_by_side_are_told_apart(client, agent_id, desk):
+def test_concurrent_runs_are_separate(client, agent_id, desk):
     async def one(name):
         async with record(agent_id, name, client=client):
             await slow(len(name))
@@ -284,7 +284,7 @@ def test_runs_side_by_side_are_told_apart(client, agent_id, desk):
         ]
 
 
-def test_threads_of_a_run_start_where_sentry_replaces_what_they_run(monkeypatch, desk):
+def test_thread_patch_is_compatible_with_sentry(monkeypatch, desk):
     start = Thread.start
 
     def start_watched(thread):
@@ -302,7 +302,7 @@ def test_threads_of_a_run_start_where_sentry_replaces_what_they_run(monkeypatch,
     assert desk.calls == ["Rome"]
 
 
-def test_a_run_has_the_calls_of_the_threads_that_it_starts_and_no_others(client, agent_id, desk):
+def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
     @tool(ignore=["pool"])
     def research(pool):
         in_pool = pool.submit(desk.work, "Rome")
@@ -314,7 +314,7 @@ def test_a_run_has_the_calls_of_the_threads_that_it_starts_and_no_others(client,
     with ThreadPoolExecutor(1) as pool:
         with record(agent_id, "trip", client=client):
             research(pool)
-            # The same pool works for another request of a server.
+            # The same pool also serves an unrelated request.
             Context().run(pool.submit, desk.work, "Oslo").result()
         run = Run.load(agent_id, "trip", client)
         assert sorted(call.about["asked"] for call in run.calls[1:]) == [
@@ -328,7 +328,7 @@ def test_a_run_has_the_calls_of_the_threads_that_it_starts_and_no_others(client,
     assert len(Run.load(agent_id, "trip", client).calls) == 3
 
 
-def test_a_program_that_records_itself_is_replayed_and_forked(client, agent_id, desk):
+def test_self_recording_application_can_be_replayed_and_forked(client, agent_id, desk):
     def program(*cities):
         with record(agent_id, "trip", client=client) as recorder:
             desk.work(*cities)
@@ -342,7 +342,7 @@ def test_a_program_that_records_itself_is_replayed_and_forked(client, agent_id, 
     assert Run.load(agent_id, "trip", client) == run
 
 
-def test_an_asynchronous_client_is_refused(agent_id):
+def test_asyncio_client_is_rejected(agent_id):
     with pytest.raises(InvalidRequestError, match="takes a Statehouse"):
         record(agent_id, client=AsyncStatehouse()).__enter__()
 
@@ -353,7 +353,7 @@ async def slow(number):
     return number
 
 
-def test_calls_at_once_are_told_apart(client, agent_id):
+def test_concurrent_calls_are_matched(client, agent_id):
     # Many clients have methods that are not async, and return a coroutine.
     both = slow, tool(lambda number: slow.__wrapped__(number))
 
@@ -375,7 +375,7 @@ def test_calls_at_once_are_told_apart(client, agent_id):
     asyncio.run(main())
 
 
-def test_a_call_that_was_cancelled_is_cancelled_again(client, agent_id):
+def test_cancelled_call_is_cancelled_in_the_replay(client, agent_id):
     @tool
     async def hang():
         await asyncio.sleep(60)
@@ -396,7 +396,7 @@ def test_a_call_that_was_cancelled_is_cancelled_again(client, agent_id):
     asyncio.run(main())
 
 
-def test_a_tool_that_asks_others_is_served_as_one(client, agent_id, desk):
+def test_tool_with_nested_calls_is_served_as_one(client, agent_id, desk):
     @tool
     def research(cities):
         return sum(desk.work(*cities))
@@ -417,7 +417,7 @@ class Place:
     name: str
 
 
-def test_results_of_other_types_are_made_again(client, agent_id, caplog):
+def test_load_rebuilds_non_json_results(client, agent_id, caplog):
     find = tool(load=lambda fields: Place(**fields))(lambda name: Place(name))
     careless = tool(lambda: Place("Rome"))
     with record(agent_id, "trip", client=client):
@@ -429,7 +429,7 @@ def test_results_of_other_types_are_made_again(client, agent_id, caplog):
 
 
 class Table:
-    """Compares as tables and arrays do."""
+    """Compares element-wise, like data frames and arrays."""
 
     def __eq__(self, other):
         return self
@@ -440,7 +440,7 @@ class Table:
         raise ValueError("a table is neither true nor false")
 
 
-def test_what_cannot_be_told_breaks_no_program(client, agent_id):
+def test_unencodable_values_do_not_break_the_application(client, agent_id):
     table, endless = Table(), []
     endless.append(endless)
     with record(agent_id, "trip", client=client):
@@ -452,7 +452,7 @@ def test_what_cannot_be_told_breaks_no_program(client, agent_id):
     )
 
 
-def test_a_long_error_leaves_the_list_of_calls_short(client, agent_id):
+def test_long_error_is_truncated_in_the_call_summary(client, agent_id):
     @tool
     def fail():
         raise ValueError("x" * 1_100_000)
@@ -475,7 +475,7 @@ def test_a_large_result_is_stored_in_parts(client, agent_id):
         assert read() == text
 
 
-def test_two_programs_do_not_record_one_run(client, agent_id, desk, caplog, monkeypatch, tmp_path):
+def test_two_processes_cannot_record_one_run(client, agent_id, desk, caplog, monkeypatch, tmp_path):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(writer.tempfile, "tempdir", None)
     with record(agent_id, "trip", client=client):
@@ -491,9 +491,7 @@ def test_two_programs_do_not_record_one_run(client, agent_id, desk, caplog, monk
     assert "Oslo" in left.read_text()
 
 
-def test_no_answer_is_lost_while_the_cluster_is_away(
-    fresh_cluster, caplog, monkeypatch, desk, tmp_path
-):
+def test_no_response_is_lost_during_an_outage(fresh_cluster, caplog, monkeypatch, desk, tmp_path):
     monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     caplog.set_level(logging.WARNING)
@@ -533,7 +531,7 @@ def test_a_client_closed_during_a_commit_is_not_waited_for(
         desk.work("Rome")
         client.close()
     cluster.node(1).signal(signal.SIGCONT)
-    # Its thread says so itself, unless it was given up.
+    # The writer thread logs this, unless it was abandoned.
     assert "no longer recorded" in caplog.text
     (left,) = tmp_path.glob("statehouse-run-*.json")
     with cluster.client() as client:
@@ -541,8 +539,8 @@ def test_a_client_closed_during_a_commit_is_not_waited_for(
         assert len(Run.load("scout", "trip", client).calls) == 1
 
 
-def test_what_outlives_its_block(client, agent_id, desk):
-    """A task that goes on behind a recording is ordinary code; behind a replay it ends."""
+def test_task_that_outlives_its_block(client, agent_id, desk):
+    """After a recording it runs normally; after a replay it is stopped."""
 
     async def main():
         ends = asyncio.Event()
@@ -591,7 +589,7 @@ def test_prices_are_corrected_afterwards(client, agent_id):
         run.correct({}, client)
 
 
-def test_a_run_that_is_not_there(client, agent_id, tmp_path):
+def test_missing_run_and_newer_format_are_rejected(client, agent_id, tmp_path):
     with pytest.raises(NotFoundError, match="trip"):
         Run.load(agent_id, "trip", client)
     later = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": 99}}}
@@ -622,7 +620,7 @@ def test_resumed_run_does_not_serve_a_result_that_was_not_stored(client, agent_i
         assert isinstance(connect(), Desk)
 
 
-def test_merge_revert_and_partial_restore_are_rejected(client, agent_id, desk):
+def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, desk):
     start = client.put(agent_id, "runs/mine", 1)
     with record(agent_id, "trip", client=client):
         desk.work("Rome", "Paris")
@@ -642,7 +640,7 @@ def test_merge_revert_and_partial_restore_are_rejected(client, agent_id, desk):
     client.revert(agent_id, start)
 
 
-def test_restore_gives_the_run_as_it_was_and_forks_use_the_new_calls(client, agent_id, desk):
+def test_rollback_restores_the_run_and_forks_use_the_new_calls(client, agent_id, desk):
     start = client.put(agent_id, "plan", "first")
     with record(agent_id, "trip", client=client):
         desk.work("Rome")

@@ -1,4 +1,4 @@
-"""What a program asks again is found on record, and the first thing it asks otherwise is shown."""
+"""The tape matches requests with recorded calls, and reports the first divergence."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def recorded(*questions, **about):
     return [call(number, question, **about) for number, question in enumerate(questions, 1)]
 
 
-def test_one_thread_gets_its_answers_in_order():
+def test_single_thread_is_served_in_order():
     tape = Tape(recorded(model("a"), tool(x=1), model("a")))
     assert [tape.take(one).number for one in (model("a"), tool(x=1), model("a"))] == [1, 2, 3]
     assert not tape.remaining
 
 
-def test_the_first_difference_is_told():
+def test_first_difference_is_reported():
     tape = Tape(recorded(model("a"), tool(city="Paris"), model("b")))
     tape.take(model("a"))
     with pytest.raises(DivergenceError) as caught:
@@ -45,7 +45,7 @@ def test_the_first_difference_is_told():
     assert 'actual   "Rome"' in str(error)
 
 
-def test_the_order_counts_for_one_thread_alone():
+def test_order_is_enforced_only_for_a_single_thread():
     questions = [tool(x=1), tool(x=2)]
     with pytest.raises(DivergenceError):
         Tape(recorded(*questions)).take(questions[1])
@@ -53,7 +53,7 @@ def test_the_order_counts_for_one_thread_alone():
     assert Tape(overlapping).take(questions[1]).number == 2
 
 
-def test_a_program_that_asks_more_or_less_has_left_its_run():
+def test_extra_or_missing_calls_diverge():
     tape = Tape(recorded(tool(x=1)))
     assert "recorded tool look" in str(tape.divergence(None))
     tape.take(tool(x=1))
@@ -61,7 +61,7 @@ def test_a_program_that_asks_more_or_less_has_left_its_run():
         tape.take(tool(x=2))
 
 
-def test_fields_that_may_differ_are_left_out():
+def test_ignored_fields_may_differ():
     was, now = model("a", metadata={"trace": 1}), model("a", metadata={"trace": 2})
     assert Tape(recorded(was), ignore=["metadata"]).take(now).number == 1
     assert (
@@ -71,7 +71,7 @@ def test_fields_that_may_differ_are_left_out():
         Tape(recorded(was), ignore=["meta", "messages[].role"]).take(now)
 
 
-def test_a_library_that_tries_again_is_answered_as_after_its_last_attempt():
+def test_sdk_retries_are_served_the_last_attempt():
     limited = {"state": "failed", "status": 429}
     calls = [call(1, model("a"), **limited), call(2, model("a"), retry=1), call(3, model("b"))]
     tape = Tape(calls)
@@ -82,13 +82,13 @@ def test_a_library_that_tries_again_is_answered_as_after_its_last_attempt():
     assert [tape.take(model("a"), retry).number for retry in (0, 1, 2)] == [2, 2, 2]
 
 
-def test_a_call_without_an_answer_is_where_a_replay_ends():
+def test_replay_stops_at_a_call_without_a_response():
     broken_off = [Call(1, call(1, tool(x=1)).about, tool(x=1).request, None)]
     with pytest.raises(DivergenceError, match="was interrupted"):
         Tape(broken_off).take(tool(x=1))
 
 
-def test_a_fork_may_begin_in_the_middle_but_not_stray():
+def test_fork_may_start_mid_run_but_not_diverge():
     questions = [tool(x=1), tool(x=2), tool(x=3)]
     tape = Tape(recorded(*questions), live=True)
     assert tape.take(questions[1]).number == 2
@@ -98,7 +98,7 @@ def test_a_fork_may_begin_in_the_middle_but_not_stray():
     assert tape.take(tool(x=9)) is None
 
 
-def test_a_run_that_goes_on_may_ask_anything():
+def test_resumed_run_may_make_any_call():
     tape = Tape(recorded(tool(x=1), tool(x=2), tool(x=3)), live=True, resuming=True)
     assert [
         found and found.number for found in map(tape.take, (tool(x=1), tool(x=9), tool(x=3)))
@@ -109,7 +109,7 @@ def test_a_run_that_goes_on_may_ask_anything():
     ]
 
 
-def test_calls_that_a_tool_made_are_answered_with_it():
+def test_serving_a_tool_skips_its_nested_calls():
     calls = [call(1, tool(x=1)), call(2, model("a"), within=1), call(3, tool(x=2), within=2)]
     tape = Tape([*calls, call(4, model("b"))])
     tape.skip_within(tape.take(tool(x=1)))

@@ -96,12 +96,12 @@ def test_streamed_arguments_are_redacted_as_a_whole(events, content_type):
     ],
     ids=["fragments", "half a character", "body"],
 )
-def test_response_that_breaks_off_anywhere_holds_no_secret(content, content_type):
+def test_response_truncated_anywhere_contains_no_secret(content, content_type):
     for size in range(1, len(content)):
         assert not holds_secret(stored(content[:size], content_type))
 
 
-def test_response_without_credentials_is_stored_as_it_came():
+def test_response_without_credentials_is_stored_unchanged():
     events = [chat('{"city":'), chat('"Rome"}'), {"logprobs": [{"token": "a"}]}]
     response = {"content_type": "text/event-stream", "text": stream_of(events).decode()}
     assert without_tool_credentials(response, HIDE) == response

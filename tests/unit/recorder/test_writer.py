@@ -1,4 +1,4 @@
-"""What one commit cannot hold is recorded in several; what no block holds is refused."""
+"""The run writer splits large batches, fences old recorders and survives unknown outcomes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from statehouse.recorder.runs import new_run_id
 from statehouse import InvalidRequestError, OutcomeUnknownError, Transaction, UnavailableError
 
 
-def test_a_program_may_read_the_clock_thousands_of_times(statehouse):
+def test_thousands_of_clock_reads_are_recorded(statehouse):
     """These readings wait for the next call, to share its commit."""
     with record("scout", "trip", client=statehouse):
         times = [now().isoformat() for _ in range(2100)]
@@ -20,7 +20,7 @@ def test_a_program_may_read_the_clock_thousands_of_times(statehouse):
     assert run.about["state"] == "done"
 
 
-def test_a_generator_is_refused_as_it_would_run_behind_the_block():
+def test_decorating_a_generator_is_rejected():
     with pytest.raises(InvalidRequestError, match="generator"):
 
         @record("scout")
@@ -28,7 +28,7 @@ def test_a_generator_is_refused_as_it_would_run_behind_the_block():
             yield now()
 
 
-def test_a_run_is_taken_from_a_program_that_still_records_it(statehouse, monkeypatch, tmp_path):
+def test_resuming_takes_over_from_a_live_recorder(statehouse, monkeypatch, tmp_path):
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 60)
     asked, elsewhere, find = [], Context(), Run.find
@@ -55,10 +55,8 @@ def test_a_run_is_taken_from_a_program_that_still_records_it(statehouse, monkeyp
     assert len(Run.load("scout", "trip", statehouse).calls) == 3
 
 
-def test_a_run_goes_on_when_the_cluster_has_forgotten_whether_a_commit_got_through(
-    statehouse, monkeypatch
-):
-    """As after a night on which the machine slept."""
+def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, monkeypatch):
+    """This happens after the machine has been suspended for hours."""
     forgotten, commit = [], Transaction.commit
     look = tool(lambda city: city)
 
@@ -82,6 +80,6 @@ def test_a_run_goes_on_when_the_cluster_has_forgotten_whether_a_commit_got_throu
     )
 
 
-def test_a_busy_server_gives_no_two_runs_one_name():
+def test_generated_run_ids_are_unique():
     began_at = now()
     assert len({new_run_id(began_at) for _ in range(5000)}) == 5000

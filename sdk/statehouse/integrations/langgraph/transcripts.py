@@ -118,7 +118,7 @@ def unreachable_entries(graph: GraphKeys, refs: Iterable[Any], rows: Iterable[An
     """Return the keys of the entries, and of their parts, that no pointer reaches.
 
     Args:
-        place: The graph that the pointers belong to.
+        graph: The graph that the pointers belong to.
         refs: The pointers of all its checkpoints.
         rows: Rows of the thread that include all its transcripts.
     """

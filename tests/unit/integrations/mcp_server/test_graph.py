@@ -1,4 +1,4 @@
-"""The knowledge graph of the MCP memory server, on a real node and without the package mcp."""
+"""Tests the MCP knowledge graph on a real node, without the mcp package."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_nodes_are_found_with_their_relations(with_graph):
     with_graph(use)
 
 
-def test_observations_come_and_go_also_when_many_add_at_once(with_graph):
+def test_observations_are_added_concurrently_and_deleted(with_graph):
     async def use(graph):
         await graph.create_entities([ADA])
         many = [{"entityName": "Ada", "contents": ["likes maths", f"fact {n}"]} for n in range(5)]
@@ -77,7 +77,7 @@ def test_observations_come_and_go_also_when_many_add_at_once(with_graph):
     with_graph(use)
 
 
-def test_an_entity_takes_its_relations_with_it(with_graph):
+def test_deleting_an_entity_deletes_its_relations(with_graph):
     async def use(graph):
         await graph.create_entities([ADA, LONDON])
         await graph.create_relations([LIVES])
@@ -95,7 +95,7 @@ def test_the_file_of_the_reference_server_is_imported(
     with_graph, server, agent_id, tmp_path, monkeypatch
 ):
     people = [ADA | {"name": f"person {number:04}"} for number in range(1200)]
-    # Names that no key can hold, and their relation.
+    # Names that are not valid keys, and their relation.
     odd = [ADA | {"name": name} for name in ("two\nlines", "x" * 2000)]
     knows = {"from": odd[0]["name"], "to": odd[1]["name"], "relationType": "knows"}
     lines = [{"type": "entity", **one} for one in (ADA, LONDON, *people, *odd)]
@@ -115,7 +115,7 @@ def test_the_file_of_the_reference_server_is_imported(
     assert found == {"entities": odd[:1], "relations": [knows]}
 
 
-def test_nothing_of_a_damaged_file_is_imported(with_graph):
+def test_nothing_of_a_corrupt_file_is_imported(with_graph):
     async def use(graph):
         good = json.dumps({"type": "entity", **ADA})
         for bad in ("{", "[]", '{"type": "entity", "name": "x"}', good.replace('["', '[1, "')):
@@ -190,7 +190,7 @@ def test_keys_of_an_earlier_release_stay_usable(statehouse):
     assert "maths" not in everything_stored(statehouse)
 
 
-def test_an_entity_that_a_merge_brought_twice_has_all_its_observations(statehouse):
+def test_duplicate_entity_from_a_merge_has_all_observations(statehouse):
     async def use(graph):
         await graph.create_entities([LONDON])
         statehouse.fork("memory", "fork")
@@ -221,7 +221,7 @@ def test_import_keeps_the_observations_and_fields_of_every_line(statehouse, tmp_
     assert with_client(Graph.read_graph)["entities"] == [expected]
 
 
-def test_import_names_what_it_left_out_and_fails(statehouse, tmp_path):
+def test_import_lists_skipped_items_and_fails(statehouse, tmp_path):
     other_type = ADA | {"entityType": "language", "observations": ["compiled"]}
     too_large = ADA | {"name": "Bob", "observations": ["x" * 1_100_000]}
     result = run_import(tmp_path, ADA, other_type, too_large, LONDON)

@@ -1,4 +1,4 @@
-"""The tools of the MCP memory server, on a real node and without the package mcp."""
+"""Tests the MCP memory tools on a real node, without the mcp package."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def with_memory(server, agent_id):
     return lambda use: asyncio.run(run(use))
 
 
-def test_it_recalls_by_words_the_newest_first_and_as_it_was(with_memory):
+def test_recall_searches_newest_first_and_reads_the_past(with_memory):
     async def use(memory):
         first = await memory.remember("user/name", "Ada", "she said so")
         await memory.remember("user/city", {"name": "Zürich"})
@@ -57,7 +57,7 @@ def test_a_key_that_ends_with_a_slash_gets_a_new_entry_each_time(with_memory):
     with_memory(use)
 
 
-def test_what_is_deleted_stays_in_history_and_comes_back(with_memory):
+def test_deleted_fact_stays_in_history_and_can_be_restored(with_memory):
     async def use(memory):
         await memory.remember("user/phone", "555-0199")
         deleted = await memory.forget("user/phone", reason="moved")
@@ -72,7 +72,7 @@ def test_what_is_deleted_stays_in_history_and_comes_back(with_memory):
     with_memory(use)
 
 
-def test_what_is_erased_is_gone_from_history_too(with_memory):
+def test_erased_fact_is_removed_from_history(with_memory):
     async def use(memory):
         seen = await memory.remember("user/phone", "555-0199")
         erased = await memory.forget("user/phone", erase=True, reason="asked for it")
@@ -90,7 +90,7 @@ def test_what_is_erased_is_gone_from_history_too(with_memory):
     with_memory(use)
 
 
-def test_nothing_is_forgotten_that_was_never_known(with_memory):
+def test_forgetting_an_unknown_fact_fails(with_memory):
     async def use(memory):
         for erase in (False, True):
             with pytest.raises(NotFoundError, match="user/shoes"):
@@ -100,7 +100,7 @@ def test_nothing_is_forgotten_that_was_never_known(with_memory):
     with_memory(use)
 
 
-def test_a_change_that_others_build_on_is_not_undone(with_memory):
+def test_undo_is_rejected_after_a_later_change(with_memory):
     async def use(memory):
         first = await memory.remember("goal", "water")
         await memory.remember("goal", "shade")
@@ -210,7 +210,7 @@ def test_a_key_from_the_model_cannot_reach_another_integration(statehouse):
     assert statehouse.get("memory", key) == file
 
 
-def test_a_fact_that_a_merge_brought_twice_reads_as_its_last_write(statehouse):
+def test_duplicate_fact_from_a_merge_reads_as_its_last_write(statehouse):
     async def use(memory):
         await memory.remember("other", 1)
         statehouse.fork("memory", "fork")
@@ -232,7 +232,7 @@ def test_a_point_is_a_change_a_time_or_a_label():
     assert [point(at) for at in (None, 7, "7", "spring")] == [None, 7, 7, "spring"]
 
 
-def test_without_the_package_mcp_it_says_what_to_install(monkeypatch):
+def test_missing_mcp_package_reports_the_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "mcp", None)
     result = CliRunner().invoke(program.main, [])
     assert result.exit_code == 1
