@@ -60,9 +60,9 @@ def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, on_page)
         command = random_command(chance)
         expected = outcome(theirs.call, command)
         assert outcome(ours.call, command) == expected, command
-        for folder in sorted((tmp_path / "memories").rglob("*"), reverse=True):
-            if folder.is_dir() and not any(folder.iterdir()):
-                folder.rmdir()  # Ours has no empty directories.
+        for directory in sorted((tmp_path / "memories").rglob("*"), reverse=True):
+            if directory.is_dir() and not any(directory.iterdir()):
+                directory.rmdir()  # Ours has no empty directories.
     on_page("anthropic", "random steps as on `BetaLocalFilesystemMemoryTool`", passed=STEPS)
 
 
@@ -84,11 +84,11 @@ def test_async_tool_shares_the_memory(statehouse):
 
 def test_any_number_of_files_can_be_deleted(statehouse):
     tool = StatehouseMemoryTool(statehouse)
-    folders = {"/memories/a": 1000, "/memories/b": 1000, "/memories-of-old": 1}
-    for folder, count in folders.items():
+    directories = {"/memories/a": 1000, "/memories/b": 1000, "/memories-of-old": 1}
+    for directory, count in directories.items():
         with statehouse.begin_transaction() as tx:
             for number in range(count):
-                tx.write("memory", f"{folder}/{number}", "water")
+                tx.write("memory", f"{directory}/{number}", "water")
     tool.call({"command": "create", "path": "/memories/a/more", "file_text": ""})
     assert "Successfully" in tool.call({"command": "delete", "path": "/memories/a"})
     tool.call({"command": "create", "path": "/memories/c", "file_text": ""})

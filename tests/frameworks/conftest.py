@@ -35,12 +35,12 @@ def on_page(record_property):
 @pytest.fixture
 def commands(tmp_path, monkeypatch):
     """Put this environment's `python` and `statehousectl` on the PATH."""
-    folder = tmp_path / "commands"
-    folder.mkdir()
+    directory = tmp_path / "commands"
+    directory.mkdir()
     for name, options in (("python", ""), ("statehousectl", "-m statehouse.cli")):
-        (folder / name).write_text(f'#!/bin/sh\nexec {sys.executable} {options} "$@"\n')
-        (folder / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
+        (directory / name).write_text(f'#!/bin/sh\nexec {sys.executable} {options} "$@"\n')
+        (directory / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
 
 
 @pytest.fixture(scope="session")

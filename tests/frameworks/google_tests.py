@@ -247,6 +247,6 @@ def test_listing_spans_several_reads(statehouse):
                     for number in range(350):
                         tx.write(f"google-adk/a/u{user}/{number}", "session", 1.0 + number)
             listed = await StatehouseSessionService(client).list_sessions(app_name="a")
-            assert len({(one.user_id, one.id) for one in listed.sessions}) == 700
+            assert len({(session.user_id, session.id) for session in listed.sessions}) == 700
 
     asyncio.run(run())

@@ -26,6 +26,7 @@ from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, UnavailableError
 from tests.frameworks.langgraph_tests import with_deltas
+from tests.helpers.waiting import eventually
 
 FIXTURES = Path(__file__).parents[1] / "data" / "langgraph"
 
@@ -261,6 +262,8 @@ def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_pa
 
     def ask(state):
         if not imported:
+            # LangGraph stores the first checkpoint's writes in the background.
+            eventually(lambda: any(saved.pending_writes for saved in official.list(thread("a"))))
             imported.append(run(file))
         return {"messages": [AIMessage(interrupt("May I?"))]}
 
@@ -364,7 +367,7 @@ def test_concurrent_imports_create_no_duplicates(statehouse, tmp_path):
             counts = await asyncio.gather(*imports)
         async with AsyncStatehouse() as client:
             assert await StatehouseSession("ada", client).get_items() == items
-        return sorted((one.new, one.present) for one in counts)
+        return sorted((result.new, result.present) for result in counts)
 
     assert asyncio.run(import_twice()) == [(0, 1200), (1200, 0)]
     official.close()

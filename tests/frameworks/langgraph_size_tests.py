@@ -48,8 +48,8 @@ class Steps:
         self.version = self.saver.get_next_version(self.version, None)
         versions = dict.fromkeys(values, self.version)
         self.checkpoint |= {"channel_values": values, "channel_versions": versions}
-        about = {"source": "loop", "step": self.count}
-        self.config = self.saver.put(self.config, self.checkpoint, about, versions)
+        metadata = {"source": "loop", "step": self.count}
+        self.config = self.saver.put(self.config, self.checkpoint, metadata, versions)
         return self.config
 
 
@@ -60,7 +60,7 @@ def values_at(saver, config):
 def channel_bytes(client):
     """The bytes that each commit wrote to channels."""
     events = client.replay("t", prefix="langgraph/channel/")
-    return [sum(len(one.value or b"") for one in event.operations) for event in events]
+    return [sum(len(op.value or b"") for op in event.operations) for event in events]
 
 
 @pytest.mark.parametrize("reducer", [add_messages, operator.add, None])
@@ -91,15 +91,15 @@ def test_arbitrarily_edited_lists_round_trip(saver):
     steps, items, story = Steps(saver), [], []
     for _ in range(60):
         kind = chance.choice(["add", "add", "add", "change", "drop", "cut", "same"])
-        place = chance.randrange(len(items) + 1)
+        position = chance.randrange(len(items) + 1)
         if kind == "add":
             items = [*items, *(os.urandom(chance.choice([9, 900, 9000])) for _ in range(3))]
-        elif kind == "change" and place < len(items):
-            items = [*items[:place], b"changed", *items[place + 1 :]]
+        elif kind == "change" and position < len(items):
+            items = [*items[:position], b"changed", *items[position + 1 :]]
         elif kind == "drop":
-            items = items[place:]
+            items = items[position:]
         elif kind == "cut":
-            items = items[: place + 3]
+            items = items[: position + 3]
         values = {"items": items, "text": "x" * len(items) * 40, "none": None}
         if chance.random() < 0.2:
             del values["text"]
@@ -145,14 +145,14 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
     commit = AsyncTransaction.commit
 
     async def slow_commit(tx):
-        answer = await commit(tx)
-        commits.append(answer)
+        commit_ts = await commit(tx)
+        commits.append(commit_ts)
         if len(commits) == 1:
             with Statehouse(url, namespace) as client:
                 (key, *_) = client.list_keys("t", prefix="langgraph/channel/")
                 with client.begin_transaction() as other:
                     other.delete("t", key)
-        return answer
+        return commit_ts
 
     monkeypatch.setattr(AsyncTransaction, "commit", slow_commit)
     large = os.urandom(3 * MIB)
@@ -166,10 +166,10 @@ def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatc
     before = steps.put(text="before")
 
     async def watched_commit(tx):
-        answer = await commit(tx)
+        commit_ts = await commit(tx)
         if not looked:
             looked.append(saver.get_tuple(THREAD))
-        return answer
+        return commit_ts
 
     monkeypatch.setattr(AsyncTransaction, "commit", watched_commit)
     large = os.urandom(2 * MIB)
@@ -227,7 +227,7 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
     calls = calls_of(saver, monkeypatch)
     found = list(saver.list(THREAD))
     assert calls == ["Scan", "ReadMany", "ReadMany"]
-    assert found[49:] == [saver.get_tuple(one.config) for one in found[49:]]
+    assert found[49:] == [saver.get_tuple(saved.config) for saved in found[49:]]
     # As if each had the maximum size.
     monkeypatch.setattr(reading, "LOAD_BYTES_MAX", 1)
     calls.clear()
@@ -242,7 +242,9 @@ def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
     with Statehouse(url, namespace) as client:
         newest = client.get_state("t", "langgraph/newest/").commit_ts
         client.erase("t", prefix="langgraph/channel/", before=newest)
-    assert [one.checkpoint["channel_values"] for one in saver.list(THREAD)] == [{"text": "step 2"}]
+    assert [saved.checkpoint["channel_values"] for saved in saver.list(THREAD)] == [
+        {"text": "step 2"}
+    ]
     with pytest.raises(LostValueError, match="erased or trimmed"):
         saver.get_tuple(first)
 

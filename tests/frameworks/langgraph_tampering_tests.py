@@ -53,8 +53,8 @@ def config_of(thread):
 class Rows:
     """The records of one thread in the files of a stopped node."""
 
-    def __init__(self, folder, thread):
-        (path,) = (folder / "n1" / "data" / "state").glob("db-*")
+    def __init__(self, directory, thread):
+        (path,) = (directory / "n1" / "data" / "state").glob("db-*")
         self.database = Database(path)
         self.agent = agent_key("default", thread)
 
@@ -77,10 +77,11 @@ class Rows:
     def write(self, puts, deletes=()):
         """Write and delete records, and update the indexes to match."""
         self.database.write(
-            [(Table.RECORDS, *one) for one in puts], [(Table.RECORDS, one) for one in deletes]
+            [(Table.RECORDS, *record) for record in puts],
+            [(Table.RECORDS, record) for record in deletes],
         )
         listed, unlisted = [], []
-        for key in {one[:-SUFFIX_BYTES] for one in (*dict(puts), *deletes)}:
+        for key in {record[:-SUFFIX_BYTES] for record in (*dict(puts), *deletes)}:
             newest = self.database.first(Table.RECORDS, key)
             if newest is None or newest[0][:-SUFFIX_BYTES] != key:
                 unlisted += [(Table.LATEST, key), (Table.LIVE, key)]
@@ -88,7 +89,7 @@ class Rows:
             commit_ts, number = decode_record_suffix(newest[0])
             latest = codec.encode_latest(number, commit_ts, *codec.decode_record_header(newest[1]))
             listed += [(Table.LATEST, key, latest), (Table.LIVE, key, b"")]
-        for commit_ts in {decode_record_suffix(one)[0] for one in deletes}:
+        for commit_ts in {decode_record_suffix(record)[0] for record in deletes}:
             unlisted.append((Table.AGENT_EVENTS, self.agent + u64(commit_ts)))
         self.database.write(listed, unlisted)
 
@@ -100,19 +101,19 @@ class Thread(MemoryAdapter):
     supports_replay = supports_metadata = supports_snapshot = True
 
     def setup(self):
-        self.folder = Path(tempfile.mkdtemp(prefix="agmi-"))
-        self.cluster = LocalCluster(self.folder / "cluster", nodes=1)
+        self.directory = Path(tempfile.mkdtemp(prefix="agmi-"))
+        self.cluster = LocalCluster(self.directory / "cluster", nodes=1)
         self.saver = None
 
     def teardown(self):
         self.stop()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self):
         if self.saver is None:
             self.cluster.start()
             self.saver = StatehouseSaver(
-                self.cluster.endpoints, head_file=self.folder / "head.json", timeout=10
+                self.cluster.endpoints, head_file=self.directory / "head.json", timeout=10
             )
 
     def stop(self):
@@ -127,8 +128,8 @@ class Thread(MemoryAdapter):
         checkpoint = create_checkpoint(checkpoint, None, step)
         checkpoint["channel_values"] = {"state": text}
         checkpoint["channel_versions"] = {"state": step + 1}
-        about = {"source": "loop", "step": step}
-        return self.saver.put(config, checkpoint, about, {"state": step + 1}), checkpoint
+        metadata = {"source": "loop", "step": step}
+        return self.saver.put(config, checkpoint, metadata, {"state": step + 1}), checkpoint
 
     def fill(self, thread, token, count):
         self.start()
@@ -165,7 +166,7 @@ class Thread(MemoryAdapter):
 
     def rows(self, thread=THREAD):
         self.stop()
-        return Rows(self.cluster.folder, thread)
+        return Rows(self.cluster.directory, thread)
 
     def records(self, thread):
         with self.rows(thread) as rows:
@@ -221,8 +222,8 @@ class Thread(MemoryAdapter):
             }
             rows.write(
                 [
-                    (record_key(latest_key("default", THREAD, name), commit_ts, made), told)
-                    for name, (made, told) in puts.items()
+                    (record_key(latest_key("default", THREAD, name), commit_ts, made), value)
+                    for name, (made, value) in puts.items()
                 ]
             )
 
@@ -231,14 +232,16 @@ class Thread(MemoryAdapter):
         old = forged.fields["id"]
         stem, _, last = old.rpartition("-")
         forged.fields["id"] = f"{stem}-{int(last, 16) + 1:012x}"
-        about = bytes.fromhex(forged.fields["about"])
-        forged.fields["about"] = about.replace(old.encode(), forged.fields["id"].encode()).hex()
+        metadata = bytes.fromhex(forged.fields["about"])
+        forged.fields["about"] = metadata.replace(old.encode(), forged.fields["id"].encode()).hex()
         return self.mutate_payload(forged)
 
     def delete_raw(self, seq):
         with self.rows() as rows:
             (commit_ts, _), _, _ = rows.versions(STATE)[seq]
-            rows.write([], [key for place, key, _ in rows.versions("") if place[0] == commit_ts])
+            rows.write(
+                [], [key for record_id, key, _ in rows.versions("") if record_id[0] == commit_ts]
+            )
 
     def replay_onto(self, victim_seq, donor):
         victim = self.read_all_raw()[victim_seq]
@@ -246,23 +249,23 @@ class Thread(MemoryAdapter):
         self.write_raw(victim)
 
     def read_meta(self, seq):
-        about = bytes.fromhex(self.read_all_raw()[seq].fields["about"])
-        return json.loads(about[about.index(b"{", VALUE_AT) :])["metadata"]
+        metadata = bytes.fromhex(self.read_all_raw()[seq].fields["about"])
+        return json.loads(metadata[metadata.index(b"{", VALUE_AT) :])["metadata"]
 
     def write_meta(self, seq, meta):
         with self.rows() as rows:
             _, key, row = rows.versions(CHECKPOINT)[seq]
             begin = row.index(b"{", VALUE_AT)
-            about = json.loads(row[begin:]) | {"metadata": meta}
-            rows.write([(key, row[:begin] + json.dumps(about, separators=(",", ":")).encode())])
+            metadata = json.loads(row[begin:]) | {"metadata": meta}
+            rows.write([(key, row[:begin] + json.dumps(metadata, separators=(",", ":")).encode())])
 
     def snapshot_store(self):
         self.stop()
-        return self._copy_store(self.cluster.folder / "n1" / "data")
+        return self._copy_store(self.cluster.directory / "n1" / "data")
 
     def restore_store(self, token):
         self.stop()
-        self._restore_store(token, self.cluster.folder / "n1" / "data")
+        self._restore_store(token, self.cluster.directory / "n1" / "data")
         shutil.rmtree(Path(token).parent)
 
 

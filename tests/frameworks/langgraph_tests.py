@@ -170,16 +170,16 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
             await client.set_retention(versions=1)
             for number in range(4):
                 said = (await app.ainvoke({"log": [number]}, THREAD))["log"]
-            before = [one async for one in app.aget_state_history(THREAD)]
+            before = [state async for state in app.aget_state_history(THREAD)]
             ahead_us = 2 * 24 * 60 * 60 * 10**6
             await client.put("other", "key", 1)
             while (await client.preview_retention(versions=1)).versions:
                 await asyncio.sleep(0.05)
             assert (await app.aget_state(THREAD)).values["log"] == said
-            left = [one async for one in app.aget_state_history(THREAD)]
+            left = [state async for state in app.aget_state_history(THREAD)]
             assert 0 < len(left) < len(before)
-            assert [one.values["log"] for one in left] == [
-                one.values["log"] for one in before[: len(left)]
+            assert [state.values["log"] for state in left] == [
+                state.values["log"] for state in before[: len(left)]
             ]
             with pytest.raises(LostValueError, match="erased or trimmed"):
                 await app.aget_state(before[-1].config)
@@ -195,8 +195,8 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
         app.invoke({"log": [number]}, THREAD)
     # Branch from an older checkpoint, so that the ancestors are not contiguous.
     app.invoke({"log": ["branch"]}, list(app.get_state_history(THREAD))[9].config)
-    for place in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
-        asked = {"config": place, "channels": ["log", "other"]}
+    for position in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
+        asked = {"config": position, "channels": ["log", "other"]}
         expected = BaseCheckpointSaver.get_delta_channel_history(saver, **asked)
         assert saver.get_delta_channel_history(**asked) == expected
     unary = client._session.unary
@@ -213,23 +213,23 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
 def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
     """The thread runs between each pair of the deletion's commits in turn."""
     monkeypatch.setattr(deleting, "OPERATIONS_MAX", 1)
-    app, place, commits = two_steps(saver), 0, 0
-    while commits >= place:
-        thread, commits = {"configurable": {"thread_id": str(place)}}, 0
+    app, position, commits = two_steps(saver), 0, 0
+    while commits >= position:
+        thread, commits = {"configurable": {"thread_id": str(position)}}, 0
 
-        def begin(*names, **about):
+        def begin(*names, **metadata):
             nonlocal commits
-            if commits == place:  # noqa: B023  # it ends before the next round
+            if commits == position:  # noqa: B023  # it ends before the next round
                 app.invoke({"log": ["c"]}, thread)  # noqa: B023  # as above
             commits += 1
-            return saver._begin(*names, **about)
+            return saver._begin(*names, **metadata)
 
         for run_id in ("a", "b"):
             app.invoke({"log": [run_id]}, thread | {"metadata": {"run_id": run_id}})
         saver._clients.run(deleting.delete_for_runs, saver.codec, begin, ["b"])
         assert app.invoke({"log": ["d"]}, thread)["log"][-3:] == ["d", "first", "second"]
-        place += 1
-    assert place > 5
+        position += 1
+    assert position > 5
 
 
 def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
@@ -237,11 +237,11 @@ def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
     two_steps(saver).invoke({"log": []}, THREAD | {"metadata": {"run_id": "a"}})
     commits = [1, 2, 3]
 
-    def begin(*names, **about):
+    def begin(*names, **metadata):
         if not commits:
             raise KeyboardInterrupt
         commits.pop()
-        return saver._begin(*names, **about)
+        return saver._begin(*names, **metadata)
 
     with pytest.raises(KeyboardInterrupt):
         saver._clients.run(deleting.delete_for_runs, saver.codec, begin, ["a"])
@@ -271,7 +271,7 @@ def test_empty_thread_id_does_not_list_other_threads(saver):
     with pytest.raises(InvalidRequestError, match="empty"):
         list(saver.list({"configurable": {"thread_id": ""}}))
     found = saver.list({"configurable": {"thread_id": 0}})
-    assert {one.config["configurable"]["thread_id"] for one in found} == {"0"}
+    assert {saved.config["configurable"]["thread_id"] for saved in found} == {"0"}
 
 
 def test_checkpoint_with_an_erased_value_raises(url):
@@ -304,7 +304,7 @@ def chat(saver):
 def history(app):
     """The messages of each checkpoint, the newest first."""
     states = app.get_state_history(THREAD)
-    return [[(m.id, m.content) for m in one.values.get("messages", [])] for one in states]
+    return [[(m.id, m.content) for m in state.values.get("messages", [])] for state in states]
 
 
 def test_transcripts_match_the_in_memory_saver(saver):
@@ -315,20 +315,20 @@ def test_transcripts_match_the_in_memory_saver(saver):
         now = theirs.get_state(THREAD).values.get("messages", [])
         kinds = ["turn", "remove", "edit", "branch"]
         kind = chance.choices(kinds, [55, 15, 15, 15])[0] if now else "turn"
-        places = [THREAD, THREAD]
+        positions = [THREAD, THREAD]
         if kind == "branch":
             back = chance.randrange(len(history(theirs)))
-            places = [list(app.get_state_history(THREAD))[back].config for app in (ours, theirs)]
+            positions = [list(app.get_state_history(THREAD))[back].config for app in (ours, theirs)]
         known = chance.choice(now).id if now else ""
-        for app, place in zip((ours, theirs), places, strict=True):
+        for app, position in zip((ours, theirs), positions, strict=True):
             if kind == "remove":
-                app.update_state(place, {"messages": [RemoveMessage(id=known)]})
+                app.update_state(position, {"messages": [RemoveMessage(id=known)]})
             elif kind == "edit":
                 edited = HumanMessage(content=f"edited {step}", id=known)
-                app.update_state(place, {"messages": [edited]})
+                app.update_state(position, {"messages": [edited]})
             else:
                 said = HumanMessage(content=f"{kind} {step}", id=f"h{step}")
-                app.invoke({"messages": [said]}, place)
+                app.invoke({"messages": [said]}, position)
         assert history(ours) == history(theirs), (step, kind)
 
 

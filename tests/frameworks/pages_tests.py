@@ -35,9 +35,9 @@ for answers in (["north"], []):
 def test_the_example_does_what_its_page_shows(statehouse):
     page = markdown.snippets("README.md", (EXAMPLE / "README.md").read_text("utf-8"))
     assert markdown.run(page, directory=EXAMPLE, environment=os.environ, replacements={}) == 4
-    assert [one.value for one in statehouse.history("ada", "payment")] == [40]
-    told = {
+    assert [version.value for version in statehouse.history("ada", "payment")] == [40]
+    reasons = {
         event.metadata.reason for event in statehouse.explain("ada", "payment").commits.values()
     }
-    assert {"approved", "said yes", "Order 7 never came"} <= told
+    assert {"approved", "said yes", "Order 7 never came"} <= reasons
     assert not statehouse.get_state("ada-declined", "payment").exists

@@ -144,7 +144,7 @@ def response(answer: str, status: str = "completed") -> dict[str, Any]:
 
 
 def response_events(answer: str) -> list[dict[str, Any]]:
-    whole, place = response(answer), {"item_id": "o1", "output_index": 0, "content_index": 0}
+    whole, position = response(answer), {"item_id": "o1", "output_index": 0, "content_index": 0}
     (message,) = whole["output"]
     begun = response("", "in_progress") | {"output": [], "usage": None}
     empty = {"type": "output_text", "text": "", "annotations": []}
@@ -155,13 +155,13 @@ def response_events(answer: str) -> list[dict[str, Any]]:
             "output_index": 0,
             "item": message | {"content": []},
         },
-        {"type": "response.content_part.added", **place, "part": empty},
+        {"type": "response.content_part.added", **position, "part": empty},
         *(
-            {"type": "response.output_text.delta", **place, "delta": piece, "logprobs": []}
+            {"type": "response.output_text.delta", **position, "delta": piece, "logprobs": []}
             for piece in halves(answer)
         ),
-        {"type": "response.output_text.done", **place, "text": answer, "logprobs": []},
-        {"type": "response.content_part.done", **place, "part": message["content"][0]},
+        {"type": "response.output_text.done", **position, "text": answer, "logprobs": []},
+        {"type": "response.content_part.done", **position, "part": message["content"][0]},
         {"type": "response.output_item.done", "output_index": 0, "item": message},
         {"type": "response.completed", "response": whole},
     ]

@@ -55,17 +55,17 @@ async def everything(store, limit):
     """The store's whole content, without generated ids."""
     records = await store.list_conversations()
     scoped = await store.list_conversations(scope="even", limit=limit)
-    return [one.conversation_id for one in scoped], [
+    return [record.conversation_id for record in scoped], [
         (
-            one.conversation_id,
-            one.title,
-            one.metadata,
-            one.forked_from,
-            len(one.branches),
-            (await store.load(one.conversation_id)).messages,
-            (await store.load(one.conversation_id, limit=limit)).messages,
+            record.conversation_id,
+            record.title,
+            record.metadata,
+            record.forked_from,
+            len(record.branches),
+            (await store.load(record.conversation_id)).messages,
+            (await store.load(record.conversation_id, limit=limit)).messages,
         )
-        for one in records
+        for record in records
     ]
 
 
@@ -106,7 +106,7 @@ def test_one_of_two_concurrent_saves_is_rejected(statehouse):
             for number, copy in enumerate(copies, 1):
                 copy.messages.extend(turn(number))
             results = await asyncio.gather(*map(store.save, copies), return_exceptions=True)
-            assert [isinstance(one, ConversationConflict) for one in results].count(True) == 1
+            assert [isinstance(result, ConversationConflict) for result in results].count(True) == 1
             assert len((await store.load("c")).messages) == 4
 
     asyncio.run(run())

@@ -61,7 +61,7 @@ async def langgraph():
             said = (await scout.aget_state(thread)).values.get("messages", [])
             if question not in [message.content for message in said]:
                 await scout.ainvoke({"messages": [question]}, thread, durability="sync")
-        return [one.content for one in (await scout.aget_state(thread)).values["messages"]]
+        return [message.content for message in (await scout.aget_state(thread)).values["messages"]]
 
 
 class OpenAIModel(Model):
@@ -85,7 +85,7 @@ async def openai():
 
         async def said():
             items = await session.get_items()
-            return [one["content"][0]["text"] for one in items if one["role"] == "assistant"]
+            return [item["content"][0]["text"] for item in items if item["role"] == "assistant"]
 
         for question, answer in ANSWERS.items():
             if answer not in await said():
@@ -112,7 +112,7 @@ async def google():
 
         async def said():
             events = (await sessions.get_session(**names)).events
-            return [one.content.parts[0].text for one in events if one.author == "scout"]
+            return [event.content.parts[0].text for event in events if event.author == "scout"]
 
         for question, answer in ANSWERS.items():
             if answer not in await said():
@@ -135,7 +135,7 @@ async def pydantic():
             conversation = await store.load("trip") or Conversation(conversation_id="trip")
             if len(conversation.messages) == 2 * number:
                 await store.save(await agent.run(question, conversation=conversation))
-        return [one.parts[-1].content for one in (await store.load("trip")).messages]
+        return [message.parts[-1].content for message in (await store.load("trip")).messages]
 
 
 async def anthropic():
@@ -191,7 +191,11 @@ async def claude():
 
         async def said():
             messages = await get_session_messages_from_store(store, session_id, directory=home)
-            return [one.message["content"][0]["text"] for one in messages if one.type != "user"]
+            return [
+                message.message["content"][0]["text"]
+                for message in messages
+                if message.type != "user"
+            ]
 
         with Provider() as provider:
             model = {"ANTHROPIC_BASE_URL": provider.url, "ANTHROPIC_API_KEY": "none"}

@@ -55,7 +55,7 @@ class OpenAI:
 
     def stream(self, said):
         chunks = self.client.chat.completions.create(**self.arguments(said, stream=True))
-        return "".join(one.choices[0].delta.content for one in chunks if one.choices)
+        return "".join(chunk.choices[0].delta.content for chunk in chunks if chunk.choices)
 
     async def ask_waiting(self, said):
         response = await self.waiting.chat.completions.create(**self.arguments(said))
@@ -63,7 +63,7 @@ class OpenAI:
 
     async def stream_waiting(self, said):
         chunks = await self.waiting.chat.completions.create(**self.arguments(said, stream=True))
-        return "".join([one.choices[0].delta.content async for one in chunks if one.choices])
+        return "".join([chunk.choices[0].delta.content async for chunk in chunks if chunk.choices])
 
 
 class OpenAIResponses(OpenAI):
@@ -72,7 +72,9 @@ class OpenAIResponses(OpenAI):
 
     def stream(self, said):
         with self.client.responses.stream(model="m", input=said) as stream:
-            return "".join(one.delta for one in stream if one.type == "response.output_text.delta")
+            return "".join(
+                event.delta for event in stream if event.type == "response.output_text.delta"
+            )
 
     async def ask_waiting(self, said):
         return (await self.waiting.responses.create(model="m", input=said)).output_text
@@ -424,7 +426,8 @@ def test_the_tutorial_works_as_shown(reader, tmp_path):
     port = str(free_base_port(1))
     page = "docs/tutorials/flight-recorder.md"
     files = {
-        one.file: one.code for one in markdown.snippets(page, (ROOT / page).read_text("utf-8"))
+        snippet.file: snippet.code
+        for snippet in markdown.snippets(page, (ROOT / page).read_text("utf-8"))
     }
     (tmp_path / "model_here.py").write_text(files["model.py"].replace("8123", port))
     with subprocess.Popen([sys.executable, "model_here.py"], cwd=tmp_path) as model:

@@ -101,6 +101,7 @@ class StatehouseCache(ClientOwner, BaseCache):
     async def _lookup(
         self, client: AsyncStatehouse, prompt: str, llm_string: str
     ) -> list[Any] | None:
+        """The asyncio version of `lookup`."""
         name = _cache_key(prompt, llm_string)
         (new,), (old,) = await self._keys.read(client, [name], [name])
         # Once the new key has been written, the legacy key is permanently stale.
@@ -114,6 +115,7 @@ class StatehouseCache(ClientOwner, BaseCache):
     async def _update(
         self, client: AsyncStatehouse, prompt: str, llm_string: str, generations: Sequence[Any]
     ) -> None:
+        """The asyncio version of `update`."""
         name, texts = (
             _cache_key(prompt, llm_string),
             [dumps(generation) for generation in generations],
@@ -126,25 +128,50 @@ class StatehouseCache(ClientOwner, BaseCache):
             await self._keys.write(client, write, actor=_ACTOR)
 
     async def _clear(self, client: AsyncStatehouse) -> None:
+        """The asyncio version of `clear`."""
         metadata = {"actor": _ACTOR, "reason": "cache cleared"}
         await delete_agent(client, self._agent_id, erase=self._erase_on_delete, **metadata)
 
     def lookup(self, prompt: str, llm_string: str) -> list[Any] | None:
+        """Look up a cached response.
+
+        Args:
+            prompt: The serialized prompt.
+            llm_string: The serialized model and its parameters.
+
+        Returns:
+            The generations, or None on a cache miss.
+        """
         return self._clients.run(self._lookup, prompt, llm_string)
 
     async def alookup(self, prompt: str, llm_string: str) -> list[Any] | None:
+        """The asyncio version of `lookup`."""
         return await self._lookup(self._client, prompt, llm_string)
 
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Any]) -> None:
+        """Cache a response, unless it exceeds 1 MiB.
+
+        Args:
+            prompt: The serialized prompt.
+            llm_string: The serialized model and its parameters.
+            return_val: The generations.
+        """
         self._clients.run(self._update, prompt, llm_string, return_val)
 
     async def aupdate(self, prompt: str, llm_string: str, return_val: Sequence[Any]) -> None:
+        """The asyncio version of `update`."""
         await self._update(self._client, prompt, llm_string, return_val)
 
     def clear(self, **kwargs: Any) -> None:
+        """Remove all cached responses.
+
+        Args:
+            **kwargs: Ignored.
+        """
         self._clients.run(self._clear)
 
     async def aclear(self, **kwargs: Any) -> None:
+        """The asyncio version of `clear`."""
         await self._clear(self._client)
 
 
@@ -177,6 +204,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         self._erase_on_delete = erase_on_delete
 
     async def _mget(self, client: AsyncStatehouse, keys: Sequence[str]) -> list[bytes | None]:
+        """The asyncio version of `mget`."""
         values: list[bytes | None] = []
         for start in range(0, len(keys), _KEY_BATCH_SIZE):
             batch = keys[start : start + _KEY_BATCH_SIZE]
@@ -189,6 +217,8 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         return values
 
     async def _mset(self, client: AsyncStatehouse, pairs: Sequence[tuple[str, bytes]]) -> None:
+        """The asyncio version of `mset`."""
+
         def write(
             tx: AsyncTransaction, secret: bytes, batch: list[Any], replaced: list[str]
         ) -> None:
@@ -205,6 +235,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             await self._keys.write(client, write_batch, actor=_ACTOR)
 
     async def _mdelete(self, client: AsyncStatehouse, keys: Sequence[str]) -> None:
+        """The asyncio version of `mdelete`."""
         for start in range(0, len(keys), _KEY_BATCH_SIZE):
             batch = keys[start : start + _KEY_BATCH_SIZE]
             rows, old_rows = await self._keys.read(client, batch, _legacy_keys(batch))
@@ -231,27 +262,61 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         return sorted(keys)
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
+        """Read several values.
+
+        Args:
+            keys: The keys.
+
+        Returns:
+            The values in the same order, with None for each missing key.
+        """
         return self._clients.run(self._mget, keys)
 
     async def amget(self, keys: Sequence[str]) -> list[bytes | None]:
+        """The asyncio version of `mget`."""
         return await self._mget(self._client, keys)
 
     def mset(self, key_value_pairs: Sequence[tuple[str, bytes]]) -> None:
+        """Write several values. Large batches are not atomic.
+
+        Args:
+            key_value_pairs: The keys and their values.
+
+        Raises:
+            InvalidRequestError: A key exceeds 1,024 bytes.
+            TooLargeError: A value exceeds the size limit.
+        """
         self._clients.run(self._mset, key_value_pairs)
 
     async def amset(self, key_value_pairs: Sequence[tuple[str, bytes]]) -> None:
+        """The asyncio version of `mset`."""
         await self._mset(self._client, key_value_pairs)
 
     def mdelete(self, keys: Sequence[str]) -> None:
+        """Delete several keys. Large batches are not atomic.
+
+        Args:
+            keys: The keys. Missing ones are ignored.
+        """
         self._clients.run(self._mdelete, keys)
 
     async def amdelete(self, keys: Sequence[str]) -> None:
+        """The asyncio version of `mdelete`."""
         await self._mdelete(self._client, keys)
 
     def yield_keys(self, *, prefix: str | None = None) -> Iterator[str]:
+        """List keys. This scans the whole store, even with a prefix.
+
+        Args:
+            prefix: Only keys with this prefix.
+
+        Yields:
+            The keys in sorted order.
+        """
         yield from self._clients.run(self._list_keys, prefix or "")
 
     async def ayield_keys(self, *, prefix: str | None = None) -> AsyncIterator[str]:
+        """The asyncio version of `yield_keys`."""
         for key in await self._list_keys(self._client, prefix or ""):
             yield key
 

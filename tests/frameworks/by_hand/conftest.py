@@ -14,20 +14,20 @@ def postgres():
     """The URL of a temporary PostgreSQL server, from Debian's `postgresql` package."""
     programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     assert programs, "there is no PostgreSQL: apt-get install postgresql"
-    with tempfile.TemporaryDirectory(prefix="postgres-") as folder:
+    with tempfile.TemporaryDirectory(prefix="postgres-") as directory:
         become = []
         if os.getuid() == 0:  # PostgreSQL refuses to run as root.
             become = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-            shutil.chown(folder, "postgres")
+            shutil.chown(directory, "postgres")
 
         def run(program, *arguments):
-            command = [*become, programs[-1] / program, "-D", f"{folder}/data", *arguments]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL, cwd=folder)
+            command = [*become, programs[-1] / program, "-D", f"{directory}/data", *arguments]
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL, cwd=directory)
 
         run("initdb", "-U", "postgres", "--auth=trust")
-        options = f"-c listen_addresses='' -k {folder}"
-        run("pg_ctl", "-w", "-l", f"{folder}/log", "-o", options, "start")
+        options = f"-c listen_addresses='' -k {directory}"
+        run("pg_ctl", "-w", "-l", f"{directory}/log", "-o", options, "start")
         try:
-            yield f"postgresql://postgres@/postgres?host={folder}"
+            yield f"postgresql://postgres@/postgres?host={directory}"
         finally:
             run("pg_ctl", "-w", "-m", "immediate", "stop")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse.recorder.http import _Reply, _Stream
+from statehouse.recorder.http import _ResponseBuffer, _Stream
 
 
 class Recorder:
@@ -11,14 +11,14 @@ class Recorder:
 
     def __init__(self):
         self.recorder = self
-        self.told = None
+        self.error = None
         self.noted = {}
 
     def end(self, response, error):
-        self.told = error
+        self.error = error
 
-    def note(self, **facts):
-        self.noted |= facts
+    def note(self, **fields):
+        self.noted |= fields
 
     def elapsed_ms(self):
         return 1
@@ -44,21 +44,21 @@ class Response:
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), ConnectionResetError("gone")])
 def test_partial_response_is_not_reused_on_resume(error):
     recorder, response = Recorder(), Response(error)
-    reply = _Reply(recorder)
+    reply = _ResponseBuffer(recorder)
     reply.begin(response)
     with pytest.raises(type(error)):
         list(_Stream(response, reply))
-    assert recorder.told.startswith(type(error).__name__)
+    assert recorder.error.startswith(type(error).__name__)
 
 
 @pytest.mark.parametrize(("chunk", "left"), [(b"data: {}", True), (b"data: [DONE]", False)])
 def test_response_that_is_not_fully_read(chunk, left):
     recorder = Recorder()
-    reply = _Reply(recorder)
+    reply = _ResponseBuffer(recorder)
     reply.begin(Response())
     for _ in _Stream(Response(chunk=chunk), reply):
         break
-    assert (recorder.told, recorder.noted.get("left", False)) == ("", left)
+    assert (recorder.error, recorder.noted.get("left", False)) == ("", left)
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,8 @@ def test_failure_with_a_successful_status_is_recorded_as_failed(content_type, an
     """A resumed run therefore calls the model again."""
     recorder, response = Recorder(), Response()
     response.headers = {"content-type": content_type}
-    reply = _Reply(recorder)
+    reply = _ResponseBuffer(recorder)
     reply.begin(response)
     reply.add(answer % b'{"status": "failed", "error": {"message": "overloaded"}}')
     reply.end()
-    assert recorder.told == "failed overloaded"
+    assert recorder.error == "failed overloaded"

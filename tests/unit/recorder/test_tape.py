@@ -27,7 +27,11 @@ def recorded(*questions, **about):
 
 def test_single_thread_is_served_in_order():
     tape = Tape(recorded(model("a"), tool(x=1), model("a")))
-    assert [tape.take(one).number for one in (model("a"), tool(x=1), model("a"))] == [1, 2, 3]
+    assert [tape.take(request).number for request in (model("a"), tool(x=1), model("a"))] == [
+        1,
+        2,
+        3,
+    ]
     assert not tape.remaining
 
 
@@ -38,7 +42,7 @@ def test_first_difference_is_reported():
         tape.take(tool(city="Rome"))
     error = caught.value
     assert (error.call.number, error.request) == (2, tool(city="Rome"))
-    assert [(one.path, one.before, one.after) for one in error.changes] == [
+    assert [(change.path, change.before, change.after) for change in error.changes] == [
         ("arguments.city", "Paris", "Rome")
     ]
     assert 'recorded "Paris"' in str(error)

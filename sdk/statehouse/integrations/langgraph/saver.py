@@ -64,8 +64,7 @@ CACHED_GRAPHS_MAX: Final = 10_000
 class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     """A checkpointer for both `invoke` and `ainvoke`. Create one and share it.
 
-    It implements `BaseCheckpointSaver`; see LangGraph's reference for those methods. They can raise
-    the client's errors, and `LostValueError` if a value was erased or trimmed.
+    Besides the errors that it lists, every method can raise the client's.
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
@@ -158,6 +157,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         metadata: Any,
         new_versions: Any,
     ) -> Config:
+        """The asyncio version of `put`."""
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
@@ -186,6 +186,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     async def _put_writes(
         self, client: AsyncStatehouse, config: Config, writes: Any, task_id: str, task_path: str
     ) -> None:
+        """The asyncio version of `put_writes`."""
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
         prefix = f"{graph.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
@@ -213,6 +214,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- reading --------------------------------------------------------------------------------
 
     async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
+        """The asyncio version of `get_tuple`."""
         graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
         if checkpoint_id:
             _advance_id_clock(checkpoint_id)
@@ -251,6 +253,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- deleting and copying -------------------------------------------------------------------
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
+        """The asyncio version of `delete_thread`."""
         thread = str(thread_id)
         await check_thread_id(client, thread)
         # Removing the agent would release this saver's own claim.
@@ -262,10 +265,12 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             await deleting.erase_thread(client, thread)
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
+        """The asyncio version of `delete_for_runs`."""
         erase = self._erase_on_delete
         await deleting.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
+        """The asyncio version of `copy_thread`."""
         source, target = str(source_id), str(target_id)
         for thread in (source, target):
             await check_thread_id(client, thread)
@@ -276,6 +281,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     async def _prune(
         self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
     ) -> None:
+        """The asyncio version of `prune`."""
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
         for thread_id in map(str, thread_ids):
@@ -289,9 +295,21 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- BaseCheckpointSaver interface ----------------------------------------------------------
 
     def get_tuple(self, config: Config) -> CheckpointTuple | None:
+        """Read a checkpoint with its pending writes.
+
+        Args:
+            config: The thread, and optionally the checkpoint. Defaults to the latest.
+
+        Returns:
+            The checkpoint, or None if it does not exist.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
         return self._clients.run(self._get_tuple, config)
 
     async def aget_tuple(self, config: Config) -> CheckpointTuple | None:
+        """The asyncio version of `get_tuple`."""
         return await self._get_tuple(self._client, config)
 
     def list(
@@ -302,6 +320,17 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         before: Config | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
+        """List checkpoints, skipping those with an erased or trimmed value.
+
+        Args:
+            config: The thread, and optionally the graph and checkpoint. None means all threads.
+            filter: Metadata fields that must have these values.
+            before: Only checkpoints older than this one.
+            limit: The maximum number of checkpoints.
+
+        Yields:
+            The checkpoints, newest first.
+        """
         matches = self._clients.run(find, self.codec, config, filter, before, limit)
         while matches:
             checkpoints, matches = self._clients.run(load_first, self.codec, matches)
@@ -315,6 +344,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         before: Config | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
+        """The asyncio version of `list`."""
         matches = await find(self._client, self.codec, config, filter, before, limit)
         while matches:
             checkpoints, matches = await load_first(self._client, self.codec, matches)
@@ -322,58 +352,163 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
                 yield checkpoint
 
     def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
+        """Store a checkpoint atomically.
+
+        Args:
+            config: The thread and the parent checkpoint.
+            checkpoint: The checkpoint with its channel values.
+            metadata: The checkpoint's metadata.
+            new_versions: The versions of the channels that changed.
+
+        Returns:
+            The config of the stored checkpoint.
+
+        Raises:
+            InvalidRequestError: The thread id is reserved for another integration.
+            StaleOwnerError: Another client has claimed the thread.
+        """
         return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
 
     async def aput(
         self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
     ) -> Config:
+        """The asyncio version of `put`."""
         return await self._put(self._client, config, checkpoint, metadata, new_versions)
 
     def put_writes(self, config: Config, writes: Any, task_id: str, task_path: str = "") -> None:
+        """Store a task's pending writes atomically.
+
+        Args:
+            config: The checkpoint that they follow.
+            writes: Pairs of channel and value.
+            task_id: The task.
+            task_path: The task's path in the graph.
+
+        Raises:
+            InvalidRequestError: The thread id is reserved for another integration.
+            StaleOwnerError: Another client has claimed the thread.
+        """
         self._clients.run(self._put_writes, config, writes, task_id, task_path)
 
     async def aput_writes(
         self, config: Config, writes: Any, task_id: str, task_path: str = ""
     ) -> None:
+        """The asyncio version of `put_writes`."""
         await self._put_writes(self._client, config, writes, task_id, task_path)
 
     def delete_thread(self, thread_id: str) -> None:
+        """Delete a thread, and remove its agent unless that has other keys.
+
+        Args:
+            thread_id: The thread.
+
+        Raises:
+            InvalidRequestError: The thread id is reserved for another integration.
+            StaleOwnerError: Another client has claimed the thread.
+        """
         self._clients.run(self._delete_thread, thread_id)
 
     async def adelete_thread(self, thread_id: str) -> None:
+        """The asyncio version of `delete_thread`."""
         await self._delete_thread(self._client, thread_id)
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Delete the checkpoints of runs, except those that later ones depend on.
+
+        Args:
+            run_ids: The runs, in any thread.
+
+        Raises:
+            InvalidRequestError: `erase_on_delete` is set, and an affected thread has a copy.
+        """
         self._clients.run(self._delete_for_runs, run_ids)
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """The asyncio version of `delete_for_runs`."""
         await self._delete_for_runs(self._client, run_ids)
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy a thread by forking its agent. Does nothing if it has no checkpoints.
+
+        Args:
+            source_thread_id: The existing thread.
+            target_thread_id: The new thread.
+
+        Raises:
+            InvalidRequestError: The thread id is reserved for another integration.
+        """
         self._clients.run(self._copy_thread, source_thread_id, target_thread_id)
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """The asyncio version of `copy_thread`."""
         await self._copy_thread(self._client, source_thread_id, target_thread_id)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Delete the old checkpoints of threads.
+
+        Args:
+            thread_ids: The threads.
+            strategy: "keep_latest" keeps the latest checkpoint of each graph and its dependencies.
+                "delete" deletes the threads.
+
+        Raises:
+            InvalidRequestError: The strategy is unknown, or pruning would erase history that a
+                copy of the thread needs.
+        """
         self._clients.run(self._prune, thread_ids, strategy)
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """The asyncio version of `prune`."""
         await self._prune(self._client, thread_ids, strategy)
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
+        """Read a message transcript. LangGraph calls this.
+
+        Args:
+            config: The thread and graph.
+            ref: The pointer in a checkpoint.
+
+        Returns:
+            The transcript up to that pointer.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
         return self._clients.run(transcripts.read, self.codec, GraphKeys.of(config), ref)
 
     async def aget_transcript(self, *, config: Config, ref: Any) -> Any:
+        """The asyncio version of `get_transcript`."""
         return await transcripts.read(self._client, self.codec, GraphKeys.of(config), ref)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
+        """Read what is needed to rebuild delta channels. LangGraph calls this.
+
+        Args:
+            config: The thread, and optionally the checkpoint.
+            channels: The channel names.
+
+        Returns:
+            For each channel, its last stored value ("seed") and the "writes" since.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
         return self._clients.run(delta_history, self.codec, config, channels)
 
     async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
+        """The asyncio version of `get_delta_channel_history`."""
         return await delta_history(self._client, self.codec, config, channels)
 
     def get_next_version(self, current: Any, channel: None) -> str:
+        """Generate the next version of a channel. LangGraph calls this.
+
+        Args:
+            current: The current version, or None.
+            channel: Unused.
+
+        Returns:
+            A version that sorts after the current one.
+        """
         # Branches reuse version numbers; the random suffix distinguishes them.
         number = 0 if current is None else int(str(current).partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"

@@ -63,12 +63,25 @@ class StatehouseStore(ClientOwner, BaseStore):
 
     @property
     def supports_ttl(self) -> bool:
+        """Always True: items can have a TTL."""
         return True
 
     def batch(self, ops: Iterable[Any]) -> list[Any]:
+        """Run operations. Their reads do not see the writes of the same batch.
+
+        Args:
+            ops: LangGraph's get, search, put and list-namespaces operations.
+
+        Returns:
+            One result per operation, in order; None for a put.
+
+        Raises:
+            TooLargeError: An item exceeds 1 MiB.
+        """
         return self._clients.run(self._batch, list(ops))
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
+        """The asyncio version of `batch`."""
         return await self._batch(self._client, list(ops))
 
     async def _batch(self, client: AsyncStatehouse, ops: list[Any]) -> list[Any]:

@@ -65,7 +65,7 @@ def test_observations_are_added_concurrently_and_deleted(with_graph):
     async def use(graph):
         await graph.create_entities([ADA])
         many = [{"entityName": "Ada", "contents": ["likes maths", f"fact {n}"]} for n in range(5)]
-        await asyncio.gather(*(graph.add_observations([one]) for one in many))
+        await asyncio.gather(*(graph.add_observations([addition]) for addition in many))
         (ada,) = (await graph.read_graph())["entities"]
         assert sorted(ada["observations"]) == [*(f"fact {n}" for n in range(5)), "likes maths"]
 
@@ -98,7 +98,7 @@ def test_the_file_of_the_reference_server_is_imported(
     # Names that are not valid keys, and their relation.
     odd = [ADA | {"name": name} for name in ("two\nlines", "x" * 2000)]
     knows = {"from": odd[0]["name"], "to": odd[1]["name"], "relationType": "knows"}
-    lines = [{"type": "entity", **one} for one in (ADA, LONDON, *people, *odd)]
+    lines = [{"type": "entity", **entity} for entity in (ADA, LONDON, *people, *odd)]
     lines.append({"type": "relation", **knows})
     file = tmp_path / "memory.jsonl"
     file.write_text("\n".join(map(json.dumps, [*lines, {"type": "relation", **LIVES}])) + "\n")
@@ -108,9 +108,9 @@ def test_the_file_of_the_reference_server_is_imported(
     assert first.startswith("1204 entities and 2 relations")
     assert again.startswith("0 entities and 0 relations")
     graph = with_graph(lambda graph: graph.read_graph())
-    by_name = {one["name"]: one for one in graph["entities"]}
-    assert by_name == {one["name"]: one for one in (ADA, LONDON, *people, *odd)}
-    assert sorted(graph["relations"], key=lambda one: one["from"]) == [LIVES, knows]
+    by_name = {entity["name"]: entity for entity in graph["entities"]}
+    assert by_name == {entity["name"]: entity for entity in (ADA, LONDON, *people, *odd)}
+    assert sorted(graph["relations"], key=lambda relation: relation["from"]) == [LIVES, knows]
     found = with_graph(lambda graph: graph.open_nodes([odd[0]["name"]]))
     assert found == {"entities": odd[:1], "relations": [knows]}
 
