@@ -18,14 +18,7 @@ from secrets import token_hex
 from typing import Any, Final, Self, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse
-from statehouse._session.drivers import (
-    AsyncSession,
-    BlockingSession,
-    InlineSession,
-    open_session,
-    run_inline,
-)
-from statehouse.config import ClientConfig
+from statehouse._bridge import inline_view, new_async_client, new_blocking_client, run_inline
 
 Result = TypeVar("Result")
 Client = TypeVar("Client")
@@ -66,7 +59,11 @@ class Clients:
             return verifying(self._borrowed, self._head_file)
         with self._lock:
             if self._blocking is None:
-                self._blocking = self._connect(Statehouse, BlockingSession)
+                if self._borrowed is None:
+                    client = Statehouse(*self._arguments, **self._options)
+                else:
+                    client = new_blocking_client(self._borrowed)
+                self._blocking = verifying(client, self._head_file)
             return self._blocking
 
     @property
@@ -80,16 +77,12 @@ class Clients:
                 # Drop the clients of finished loops: each asyncio.run() would leak one.
                 for closed in [other for other in self._by_loop if other.is_closed()]:
                     del self._by_loop[closed]
-                self._by_loop[loop] = self._connect(AsyncStatehouse, AsyncSession)
+                if self._borrowed is None:
+                    client = AsyncStatehouse(*self._arguments, **self._options)
+                else:
+                    client = new_async_client(self._borrowed)
+                self._by_loop[loop] = verifying(client, self._head_file)
             return self._by_loop[loop]
-
-    def _connect(
-        self, kind: Callable[..., Client], session: type[BlockingSession | AsyncSession]
-    ) -> Client:
-        if self._borrowed is None:
-            return verifying(kind(*self._arguments, **self._options), self._head_file)
-        config = self._borrowed._config
-        return verifying(_on_session(kind, config, open_session(session, config)), self._head_file)
 
     def run(
         self,
@@ -99,10 +92,7 @@ class Clients:
         """Run `operation(client, *arguments)` in this thread. It may await only the client."""
         with self._lock:
             if self._inline is None:
-                blocking = self.blocking
-                session = InlineSession(blocking._session)
-                inline = _on_session(AsyncStatehouse, blocking._config, session)
-                self._inline = verifying(inline, self._head_file)
+                self._inline = verifying(inline_view(self.blocking), self._head_file)
             client = self._inline
         return run_inline(operation(client, *arguments))
 
@@ -119,13 +109,6 @@ class Clients:
         if client is not None:
             await client.close()
         self.close()
-
-
-def _on_session(kind: Callable[..., Client], config: ClientConfig, session: object) -> Client:
-    """Build a client from resolved settings. It lacks `auth` and `cluster`, which are not used."""
-    client = object.__new__(cast("Any", kind))
-    client._config, client._session = config, session
-    return cast("Client", client)
 
 
 class ClientOwner:
