@@ -377,6 +377,6 @@ def test_unrelated_files_are_rejected(statehouse, tmp_path):
     other = tmp_path / "other.db"
     assert run(other) == (1, f"Error: there is no file {other}\n")
     other.touch()
-    assert "holds neither" in run(other)[1]
+    assert "contains no LangGraph" in run(other)[1]
     other.write_text("no database, but text" * 100)
     assert "file is not a database" in run(other)[1]

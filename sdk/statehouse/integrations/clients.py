@@ -39,7 +39,7 @@ class Clients:
         self, client: ClientOrUrl = None, *, head_file: HeadFile | None = None, **options: Any
     ) -> None:
         self._head_file = head_file
-        self._borrowed = client if isinstance(client, Statehouse | AsyncStatehouse) else None
+        self._borrowed = None if isinstance(client, str | Sequence) else client
         if self._borrowed is not None and options:
             raise InvalidRequestError(
                 f"cannot combine an existing client with {', '.join(options)};"
@@ -69,7 +69,7 @@ class Clients:
     @property
     def aio(self) -> AsyncStatehouse:
         """The client for the running event loop."""
-        if isinstance(self._borrowed, AsyncStatehouse):
+        if self._borrowed is not None and not isinstance(self._borrowed, Statehouse):
             return verifying(self._borrowed, self._head_file)
         loop = asyncio.get_running_loop()
         with self._lock:
