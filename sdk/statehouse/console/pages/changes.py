@@ -206,7 +206,8 @@ async def show(context: RequestContext) -> Response:
             await wait_until_visible(context, commit_ts)
             return RedirectResponse(result, 303) if isinstance(result, str) else result
     erased = None
-    if change.run is _erase:
+    # Without a quorum, the dry run would block until it times out.
+    if change.run is _erase and context.console.nodes.has_quorum:
         # Submitting the form reports the same error.
         with suppress(StatehouseError):
             erased = await _erasure(context, dry_run=True, namespace=context.namespace)
