@@ -7,10 +7,10 @@ import json
 import os
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 import click
 from statehouse._backup_format import BackupError
@@ -24,17 +24,12 @@ from statehouse_cluster.network.cert_identity import IdentityPatterns
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
 from statehouse_server import addresses, config, process
+from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.repeat_erasures import read_list
 from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    from statehouse_server.core.codec import Head
 
 _log = Log("certificates")
 

@@ -24,37 +24,33 @@ from functools import cache
 from importlib import metadata
 from pathlib import Path
 from ssl import SSLCertVerificationError
-from typing import TYPE_CHECKING
+from typing import NoReturn
 
 import click
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DirectoryInUseError, IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
+from statehouse_cluster.interfaces import Certificates
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError
-from statehouse_cluster.network.certificates import VALIDITY_ERROR_CODES, CertificateError
+from statehouse_cluster.network.certificates import (
+    VALIDITY_ERROR_CODES,
+    CertificateError,
+    NodeCertificates,
+)
 from statehouse_cluster.recovery import DivergedError
 from statehouse_cluster.settings import Bounds, ClusterSettings
 from statehouse_cluster.startup import StartupError
 
 from statehouse_server import addresses, cli, config, logs, process
+from statehouse_server.config import NodeConfig
 from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import FEATURE_LEVEL, PEER_LEVEL_MIN
 from statehouse_server.node.disk import NodeFiles
-from statehouse_server.node.monitoring.http import HttpServer
-from statehouse_server.node.monitoring.monitor import Monitor
+from statehouse_server.node.monitor import Monitor
+from statehouse_server.node.monitoring.http import Admits, HttpServer
 from statehouse_server.node.node import Node
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
-
-if TYPE_CHECKING:
-    from typing import NoReturn
-
-    from statehouse_cluster.interfaces import Certificates
-    from statehouse_cluster.network.certificates import NodeCertificates
-
-    from statehouse_server.config import NodeConfig
-    from statehouse_server.node.monitoring.http import Admits
-
 
 DISTRIBUTION = "statehouse-server"
 

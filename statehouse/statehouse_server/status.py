@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from statehouse_server.core.errors import LeaderHint
-    from statehouse_server.core.model import Origin
+from statehouse_server.core.errors import LeaderHint
+from statehouse_server.core.model import Origin
 
 
 class Phase(Enum):

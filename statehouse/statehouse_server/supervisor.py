@@ -6,12 +6,10 @@ Only for jobs that write no state. If one that does fails, the node stops: see `
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 _log = Log("supervisor")
 

@@ -13,7 +13,7 @@ from statehouse_server.addresses import Address, parse
         ("node-1.example:7", "node-1.example", 7),
     ],
 )
-def test_an_address_is_read_and_written_the_same(text, host, port):
+def test_address_round_trip(text, host, port):
     assert parse(text) == Address(host, port)
     assert str(parse(text)) == text
 
@@ -42,26 +42,26 @@ def test_an_address_is_read_and_written_the_same(text, host, port):
         "host:0",
     ],
 )
-def test_what_is_no_address_is_refused_in_words(text):
+def test_invalid_address_is_rejected(text):
     with pytest.raises(ValueError, match=r"port|host|brackets"):
         parse(text)
 
 
-def test_port_zero_is_taken_only_where_the_kernel_may_choose():
+def test_port_zero_is_accepted_only_for_listening():
     assert parse("127.0.0.1:0", port_zero=True).port == 0
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.9.1", "localhost", "::1"])
-def test_loopback_is_seen(host):
+def test_loopback_addresses(host):
     assert Address(host, 1).is_loopback()
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::", "example.org", "localhost.evil"])
-def test_everything_else_reaches_further(host):
+def test_non_loopback_addresses(host):
     assert not Address(host, 1).is_loopback()
 
 
-def test_the_wildcard_is_seen():
+def test_wildcard_addresses():
     assert Address("0.0.0.0", 1).is_wildcard()
     assert Address("::", 1).is_wildcard()
     assert not Address("127.0.0.1", 1).is_wildcard()

@@ -21,7 +21,7 @@ def written(tmp_path: Path, text: str) -> Path:
     return file
 
 
-def test_with_nothing_said_a_node_is_alone_on_loopback():
+def test_default_is_a_single_node_on_loopback():
     settings = loaded()
     assert settings == NodeConfig()
     assert settings.alone
@@ -29,7 +29,7 @@ def test_with_nothing_said_a_node_is_alone_on_loopback():
     assert settings.listen == "127.0.0.1:50051"
 
 
-def test_a_flag_beats_the_environment_which_beats_the_file_which_beats_the_default(tmp_path):
+def test_precedence_is_flag_then_environment_then_file_then_default(tmp_path):
     file = written(tmp_path, 'name = "file"\nlisten = "127.0.0.1:1"\ndata_dir = "f"\n')
     environment = {"STATEHOUSE_NAME": "env", "STATEHOUSE_ADDR": "127.0.0.1:2"}
     effective = load({"name": "flag"}, environment, file)
@@ -43,11 +43,11 @@ def test_a_flag_beats_the_environment_which_beats_the_file_which_beats_the_defau
     assert effective.sources["log_level"] == "default"
 
 
-def test_an_empty_variable_counts_as_not_set():
+def test_empty_variable_is_treated_as_unset():
     assert loaded(environment={"STATEHOUSE_NAME": "", "STATEHOUSE_USE_MEMORY": ""}) == NodeConfig()
 
 
-def test_probes_and_metrics_are_shown_to_other_machines_as_clients_are():
+def test_non_loopback_http_listen_requires_tls_or_insecure():
     for address in ("", "127.0.0.1:0"):
         assert loaded({"http_listen": address}).http_listen == address
     with pytest.raises(ConfigError, match=r"http_listen .* is not a loopback address"):
@@ -57,12 +57,12 @@ def test_probes_and_metrics_are_shown_to_other_machines_as_clients_are():
 
 
 @pytest.mark.parametrize("text", ["0", "false", "no", "off", "FALSE", " Off "])
-def test_a_switch_can_be_said_to_be_off(text):
+def test_false_boolean_values(text):
     assert not loaded(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
 
 
 @pytest.mark.parametrize("text", ["1", "true", "yes", "on", "True"])
-def test_a_switch_can_be_said_to_be_on(text):
+def test_true_boolean_values(text):
     assert loaded(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
 
 
@@ -73,7 +73,7 @@ def test_peers_are_read_from_text_and_from_a_table(tmp_path):
     assert loaded({"peers": " n1=127.0.0.1:1 , n2 = 127.0.0.1:2,"}).peers == peers
 
 
-def test_a_member_listens_for_its_peers_where_the_list_says():
+def test_peer_address_defaults_to_the_entry_in_peers():
     settings = loaded({"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"})
     assert settings.peer_address == "127.0.0.1:2"
     assert not settings.alone
@@ -110,14 +110,14 @@ def test_a_member_listens_for_its_peers_where_the_list_says():
         ),
     ],
 )
-def test_a_setting_that_cannot_be_is_refused_by_name_and_source(flags, names):
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_setting_is_rejected_with_its_name_and_source(flags, names):
+    with pytest.raises(ConfigError) as error:
         loaded(flags)
-    assert str(refused.value).startswith(names)
-    assert "(" in str(refused.value)
+    assert str(error.value).startswith(names)
+    assert "(" in str(error.value)
 
 
-def test_the_source_of_a_bad_value_is_told():
+def test_error_names_the_environment_variable():
     with pytest.raises(ConfigError, match="environment variable STATEHOUSE_ADDR"):
         loaded(environment={"STATEHOUSE_ADDR": "x"})
 
@@ -132,11 +132,11 @@ def test_the_source_of_a_bad_value_is_told():
         ({"listen": "0.0.0.0:50051", "certs_dir": "secure/n1"}, False),
     ],
 )
-def test_a_node_alone_that_others_can_reach_secures_itself(flags, secures_itself):
+def test_single_node_on_a_non_loopback_address_generates_certificates(flags, secures_itself):
     assert loaded(flags).secures_itself is secures_itself
 
 
-def test_somebody_may_say_that_the_network_is_trusted():
+def test_insecure_allows_a_non_loopback_address():
     settings = loaded({"listen": "0.0.0.0:50051", "insecure": True})
     assert settings.listen == "0.0.0.0:50051"
 
@@ -152,12 +152,12 @@ def test_somebody_may_say_that_the_network_is_trusted():
         ("\xff", "TOML"),
     ],
 )
-def test_a_bad_file_is_refused_in_words(tmp_path, text, words):
+def test_invalid_file_is_rejected(tmp_path, text, words):
     with pytest.raises(ConfigError, match=words):
         loaded(file=written(tmp_path, text))
 
 
-def test_a_reserve_is_a_whole_number_of_mib(tmp_path):
+def test_disk_reserve_is_an_integer(tmp_path):
     assert loaded(flags={"disk_reserve_mib": "64"}).disk_reserve_mib == 64
     assert loaded(file=written(tmp_path, "disk_reserve_mib = 3")).disk_reserve_mib == 3
     for impossible in ("much", "-1", "0.5", "9" * 10, ""):
@@ -165,14 +165,14 @@ def test_a_reserve_is_a_whole_number_of_mib(tmp_path):
             loaded(flags={"disk_reserve_mib": impossible})
 
 
-def test_stale_reads_without_a_leader_end_after_five_minutes_or_as_it_is_set():
+def test_max_stale_read_time_default_and_validation():
     assert loaded().max_stale_read_time_s == 300
     assert loaded(flags={"max_stale_read_time_s": "0"}).max_stale_read_time_s == 0
     with pytest.raises(ConfigError, match="max_stale_read_time_s"):
         loaded(environment={"STATEHOUSE_MAX_STALE_READ_TIME": "-1"})
 
 
-def test_an_interval_is_read_from_anywhere_and_must_make_sense(tmp_path):
+def test_consistency_check_interval_sources_and_validation(tmp_path):
     assert loaded().consistency_check_interval_s == 10
     assert loaded(flags={"consistency_check_interval_s": "0.5"}).consistency_check_interval_s == 0.5
     assert (
@@ -194,25 +194,32 @@ def test_an_interval_is_read_from_anywhere_and_must_make_sense(tmp_path):
         loaded(file=written(tmp_path, "consistency_check_interval_s = true"))
 
 
-def test_a_file_that_is_not_there_is_refused_in_words(tmp_path):
+def test_missing_file_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         loaded(file=tmp_path / "none.toml")
 
 
-def test_what_is_shown_means_the_same_when_read_back(tmp_path):
+def test_print_config_output_round_trips(tmp_path):
     flags = {"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2", "data_dir": 'a "b"\\c'}
     effective = load(flags, {}, None)
-    shown = cli.format_config(effective)
-    assert len(shown.splitlines()) == len(dataclasses.fields(NodeConfig))
-    assert tomllib.loads(shown)["name"] == "n2"
-    assert loaded(file=written(tmp_path, shown)) == effective.config
+    output = cli.format_config(effective)
+    assert len(output.splitlines()) == len(dataclasses.fields(NodeConfig))
+    assert tomllib.loads(output)["name"] == "n2"
+    assert loaded(file=written(tmp_path, output)) == effective.config
 
 
-def test_the_page_lists_exactly_the_settings_with_their_flags_variables_and_defaults():
+def test_docs_list_every_setting_with_its_flag_variable_and_default():
     page = PAGE.read_text("utf-8")
     rows = [line for line in page.splitlines() if line.startswith("| `")]
-    defaults = {one.name: getattr(NodeConfig(), one.name) for one in dataclasses.fields(NodeConfig)}
+    defaults = {
+        item.name: getattr(NodeConfig(), item.name) for item in dataclasses.fields(NodeConfig)
+    }
     for row, setting in zip(rows, dataclasses.fields(NodeConfig), strict=True):
         about, default = setting.metadata, cli.as_toml(defaults[setting.name])
         cells = setting.name, about["flag"], about["variable"], default
         assert row == " | ".join(["", *(f"`{cell}`" for cell in cells), about["text"], ""]).strip()
+
+
+def test_former_tls_variable_is_rejected_rather_than_ignored():
+    with pytest.raises(ConfigError, match="STATEHOUSE_CERTS_DIR"):
+        loaded(environment={"STATEHOUSE_SECURE": "secure/n1"})

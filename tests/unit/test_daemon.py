@@ -1,4 +1,4 @@
-"""How a start fails: the wait for a port in use, exit codes, too many clients."""
+"""Startup failures, exit codes and the connection limit."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def caused_by(error, number):
         (StoreOpenError("damaged"), daemon.EXIT_REFUSED),
     ],
 )
-def test_a_supervisor_is_told_whether_to_try_again(error, code):
+def test_exit_code_shows_whether_a_retry_may_succeed(error, code):
     assert daemon.exit_code_of(error) == code
 
 
-def test_a_port_that_stays_in_use_ends_the_start_with_a_code_that_is_retried(monkeypatch):
+def test_port_that_stays_in_use_is_a_retryable_error(monkeypatch):
     monkeypatch.setattr(daemon, "_BIND_S", 0.2)
     monkeypatch.setattr(daemon, "_BIND_PAUSE_S", 0.05)
 
@@ -48,13 +48,13 @@ def test_a_port_that_stays_in_use_ends_the_start_with_a_code_that_is_retried(mon
 
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
-        pytest.raises(BindError, match="in use") as refused,
+        pytest.raises(BindError, match="in use") as error,
     ):
         asyncio.run(bind(taken.getsockname()[1]))
-    assert daemon.exit_code_of(refused.value) == daemon.EXIT_TRY_LATER
+    assert daemon.exit_code_of(error.value) == daemon.EXIT_TRY_LATER
 
 
-def test_a_name_that_is_not_known_yet_is_tried_again(monkeypatch):
+def test_unresolvable_host_is_a_retryable_error(monkeypatch):
     def unknown(*_, **__):
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
@@ -62,12 +62,12 @@ def test_a_name_that_is_not_known_yet_is_tried_again(monkeypatch):
         monkeypatch.setattr(socket, "getaddrinfo", unknown)
         RpcServer().bind("n1.corp", 50051)
 
-    with pytest.raises(BindError, match=r"address of n1\.corp: Temporary") as refused:
+    with pytest.raises(BindError, match=r"address of n1\.corp: Temporary") as error:
         asyncio.run(bind())
-    assert daemon.exit_code_of(refused.value) == daemon.EXIT_TRY_LATER
+    assert daemon.exit_code_of(error.value) == daemon.EXIT_TRY_LATER
 
 
-def test_who_waits_for_a_port_can_be_stopped():
+def test_waiting_for_a_port_can_be_interrupted():
     async def bind(port):
         stop = asyncio.get_running_loop().create_future()
         stop.set_result("SIGINT")
@@ -78,15 +78,15 @@ def test_who_waits_for_a_port_can_be_stopped():
 
 
 @pytest.mark.parametrize("option", ["--config=node.toml", "--name=n2", "--print-config"])
-def test_no_option_before_a_command_is_ignored(option):
-    refused = CliRunner().invoke(daemon.main, [option, "recover", "--from", "."])
-    assert (refused.exit_code, "options must come after the command recover" in refused.output) == (
+def test_options_before_a_subcommand_are_rejected(option):
+    error = CliRunner().invoke(daemon.main, [option, "recover", "--from", "."])
+    assert (error.exit_code, "options must come after the command recover" in error.output) == (
         2,
         True,
     )
 
 
-def test_a_server_disconnects_clients_beyond_its_bound_and_serves_the_others():
+def test_clients_beyond_the_connection_limit_are_disconnected():
     async def scenario():
         server = RpcServer(connections_max=3)
         port = server.bind("127.0.0.1", 0)
@@ -103,9 +103,9 @@ def test_a_server_disconnects_clients_beyond_its_bound_and_serves_the_others():
     asyncio.run(scenario())
 
 
-def test_a_port_of_metrics_that_is_taken_is_worth_another_try():
+def test_metrics_port_in_use_is_a_retryable_error():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        with pytest.raises(BindError, match=r"http_listen: .*in use") as refusal:
+        with pytest.raises(BindError, match=r"http_listen: .*in use") as error:
             asyncio.run(daemon._bind_http(address))
-    assert daemon.exit_code_of(refusal.value) == daemon.EXIT_TRY_LATER
+    assert daemon.exit_code_of(error.value) == daemon.EXIT_TRY_LATER

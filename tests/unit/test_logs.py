@@ -25,7 +25,7 @@ def logged(form: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
     return logs.Log("test"), stream
 
 
-def test_a_text_line_has_time_level_message_and_facts():
+def test_text_line_has_time_level_message_and_fields():
     log, stream = logged("text")
     log.info("Bound", address="127.0.0.1:1", count=2, words="two words", empty="")
     line = stream.getvalue()
@@ -33,20 +33,20 @@ def test_a_text_line_has_time_level_message_and_facts():
     assert line[10] == "T"
 
 
-def test_a_fact_cannot_make_a_second_line():
+def test_field_cannot_inject_a_line():
     log, stream = logged("text")
     log.info("Refused", name="a\nFAKE line")
     assert stream.getvalue().count("\n") == 1
 
 
-def test_a_message_with_foreign_text_stays_one_line_and_steers_no_terminal():
+def test_untrusted_message_is_escaped():
     log, stream = logged("text")
     log.info("refused 'n9\n2026-01-01T00:00:00.000Z ERROR forged\x1b[2J\u202e'")
     assert stream.getvalue().count("\n") == 1
     assert r"n9\n2026-01-01T00:00:00.000Z ERROR forged\x1b[2J\u202e" in stream.getvalue()
 
 
-def test_the_text_of_an_exception_cannot_pass_for_a_line_of_the_log():
+def test_exception_text_cannot_forge_a_log_line():
     log, stream = logged("text")
     try:
         raise ValueError("boom\nINFO forged\rINFO forged")
@@ -62,16 +62,16 @@ def test_a_json_line_is_one_object():
     log, stream = logged("json")
     log.warning("Refused", name='a\n"b"', count=1)
     (line,) = stream.getvalue().splitlines()
-    told = json.loads(line)
-    assert told["level"] == "warning"
-    assert told["message"] == "Refused"
-    assert told["name"] == 'a\n"b"'
-    assert told["count"] == 1
-    assert told["time"].endswith("Z")
+    result = json.loads(line)
+    assert result["level"] == "warning"
+    assert result["message"] == "Refused"
+    assert result["name"] == 'a\n"b"'
+    assert result["count"] == 1
+    assert result["time"].endswith("Z")
 
 
 @pytest.mark.parametrize("form", logs.FORMATS)
-def test_a_cause_brings_its_traceback(form):
+def test_cause_adds_its_traceback(form):
     log, stream = logged(form)
     try:
         raise ValueError("boom")
@@ -80,7 +80,7 @@ def test_a_cause_brings_its_traceback(form):
     assert "ValueError: boom" in stream.getvalue()
 
 
-def test_what_lies_below_the_level_is_not_written():
+def test_lines_below_the_level_are_dropped():
     log, stream = logged("text", "warning")
     log.info("hidden")
     log.debug("hidden")

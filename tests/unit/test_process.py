@@ -1,4 +1,4 @@
-"""What a node asks of the operating system."""
+"""Process-wide setup and the clock."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("kind", ["rsa", "ec"])
-def test_no_kind_of_certificate_lets_anybody_speak_tls_1_2(tmp_path, kind):
+def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
     keys = {"rsa": lambda: rsa.generate_private_key(65537, 2048)}
     key = keys.get(kind, lambda: ec.generate_private_key(ec.SECP256R1()))()
     authority = Authority(tmp_path)
-    folder = authority.store("n1", authority.make("node/n1", key=key))
+    directory = authority.store("n1", authority.make("node/n1", key=key))
     with subprocess.Popen(
         [sys.executable, "-c", SERVE],
-        cwd=folder,
+        cwd=directory,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -61,7 +61,7 @@ def test_no_kind_of_certificate_lets_anybody_speak_tls_1_2(tmp_path, kind):
             version(maximum_version=ssl.TLSVersion.TLSv1_2)
 
 
-def test_a_clock_that_was_set_right_counts_at_once_and_one_that_stepped_back_waits(monkeypatch):
+def test_clock_follows_a_large_correction_and_holds_through_a_small_step_back(monkeypatch):
     clock = Clock()
 
     def at(seconds):

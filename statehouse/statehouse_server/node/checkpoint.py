@@ -11,26 +11,22 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
+
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core import limits
+from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 from statehouse_server.node.waiting import call_in_thread
-from statehouse_server.status import StateCopy, StateFile
+from statehouse_server.status import CopyPart, StateCopy, StateFile
 from statehouse_server.storage.compaction import NotEnoughSpaceError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Collection, Iterator
-    from pathlib import Path
-
-    from statehouse_cluster.settings import ClusterSettings
-
-    from statehouse_server.core.codec import Head
-    from statehouse_server.status import CopyPart
-    from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.state_store import StateStore
 
 _log = Log("backup")
 

@@ -6,26 +6,21 @@ import contextlib
 import os
 import shutil
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import DataDirectory
+from statehouse_cluster.interfaces import Status
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core import codec, limits, system_records
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.model import Action, Kind
+from statehouse_server.core.model import Action, Kind, Operation, Submission
 from statehouse_server.node.monitoring.counters import Histogram
 from statehouse_server.storage.files.directory import TemporaryDirectory
 from statehouse_server.storage.state_store import StateStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from statehouse_cluster.interfaces import Status
-    from statehouse_cluster.settings import ClusterSettings
-
-    from statehouse_server.core.model import Operation, Submission
 
 _ERASURE_KEYS: Final = (system_records.ERASED, system_records.REMOVED)
 _TOMBSTONE: Final = Kind.TOMBSTONE.value

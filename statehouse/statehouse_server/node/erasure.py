@@ -15,7 +15,11 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from statehouse_cluster.consensus import Consensus
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
@@ -26,16 +30,9 @@ from statehouse_server.node.checkpoint import (
     remove_stalled_copies,
 )
 from statehouse_server.node.waiting import call_in_thread
+from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse_cluster.consensus import Consensus
-    from statehouse_cluster.settings import ClusterSettings
-
-    from statehouse_server.node.node import Node
-    from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.state_store import StateStore
 
 _log = Log("erasure")
 
@@ -64,7 +61,7 @@ class ErasureWorker:
 
     def __init__(
         self,
-        node: Node,
+        node: WorkerHost,
         settings: ClusterSettings,
         store: StateStore,
         consensus: Consensus,

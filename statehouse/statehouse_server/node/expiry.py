@@ -10,25 +10,21 @@ import asyncio
 import contextlib
 import heapq
 from collections import deque
+from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import Final
+
+from statehouse_cluster.consensus import Consensus
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.timers import LeaseRow, decode_lease
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expiration, Submission
+from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.waiting import start_work
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-    from typing import Final
-
-    from statehouse_cluster.consensus import Consensus
-
-    from statehouse_server.core.view import LeaseChange
-    from statehouse_server.node.node import Node
-    from statehouse_server.storage.state_store import StateStore
-    from statehouse_server.storage.views import StateView
+from statehouse_server.node.worker import WorkerHost
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.views import StateView
 
 CLOCK_DIFFERENCE_S_MAX: Final = 5.0
 """Values expire only while the leader's clock is within this skew of a quorum's."""
@@ -147,7 +143,7 @@ def clock_fault(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) 
 class ExpiryWorker:
     """Proposes expirations while this node is the leader."""
 
-    def __init__(self, node: Node, store: StateStore, consensus: Consensus) -> None:
+    def __init__(self, node: WorkerHost, store: StateStore, consensus: Consensus) -> None:
         self._node = node
         self._store = store
         self._consensus = consensus

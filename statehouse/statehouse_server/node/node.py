@@ -9,26 +9,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from typing import Any
 
-from statehouse_cluster.interfaces import NotLeaderError
+from statehouse_cluster.consensus import Consensus
+from statehouse_cluster.interfaces import AddProgress, NotLeaderError, Outcome, Status
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server import status as lifecycle
 from statehouse_server.core import codec
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import LeaderHint, Reason, RequestError
+from statehouse_server.core.model import Committed, Submission
 from statehouse_server.logs import Log
 from statehouse_server.node import translation
 from statehouse_server.node.checkpoint import copy_state
 from statehouse_server.node.disk import disk_pressure, is_urgent
 from statehouse_server.node.erasure import ErasureWorker
 from statehouse_server.node.expiry import ExpiryWorker
+from statehouse_server.node.faults import FaultLog
 from statehouse_server.node.monitoring.counters import Counts
-from statehouse_server.node.monitoring.faults import FaultLog
 from statehouse_server.node.reclaiming import SpaceReclaimer
 from statehouse_server.node.retention import RetentionWorker
 from statehouse_server.node.waiting import (
     BarrierBatch,
     Barriers,
+    CommitCallback,
     CommitsInFlight,
     CommitTicket,
     Notifier,
@@ -36,22 +41,9 @@ from statehouse_server.node.waiting import (
     call_in_thread,
     start_work,
 )
-from statehouse_server.status import Event, Phase
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-    from typing import Any
-
-    from statehouse_cluster.consensus import Consensus
-    from statehouse_cluster.interfaces import AddProgress, Outcome, Status
-    from statehouse_cluster.settings import ClusterSettings
-
-    from statehouse_server.core.errors import LeaderHint
-    from statehouse_server.core.model import Committed, Submission
-    from statehouse_server.node.waiting import CommitCallback
-    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
-    from statehouse_server.storage.state_store import StateStore
-    from statehouse_server.storage.views import StateView
+from statehouse_server.status import AddStep, CopyPart, Event, MemberStatus, NodeStatus, Phase
+from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.views import StateView
 
 _log = Log("node")
 _consensus_log = Log("consensus")

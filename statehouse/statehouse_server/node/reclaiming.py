@@ -10,19 +10,16 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
+
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
 from statehouse_server.node.checkpoint import list_copies, remove_copies_that_use_space
 from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.storage.compaction import CompactionError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse_cluster.settings import ClusterSettings
-
-    from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.state_store import StateStore
 
 _log = Log("retention")
 

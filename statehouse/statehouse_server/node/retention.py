@@ -10,18 +10,16 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_server.core import limits
+from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from statehouse_server.core.apply.retention.watermarks import Sweep
-    from statehouse_server.node.expiry import ExpiryWorker
-    from statehouse_server.node.node import Node
-    from statehouse_server.storage.state_store import StateStore
+from statehouse_server.node.expiry import ExpiryWorker
+from statehouse_server.node.worker import WorkerHost
+from statehouse_server.storage.state_store import StateStore
 
 _log = Log("retention")
 
@@ -57,7 +55,7 @@ def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False)
 class RetentionWorker:
     """Background worker that proposes trimming steps."""
 
-    def __init__(self, node: Node, store: StateStore, expiry: ExpiryWorker) -> None:
+    def __init__(self, node: WorkerHost, store: StateStore, expiry: ExpiryWorker) -> None:
         self._node = node
         self._store = store
         self._expiry = expiry

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from statehouse_cluster import interfaces
 from statehouse_cluster.interfaces import (
+    AddProgress,
+    Certificates,
+    Member,
     MembershipBusyError,
     MembershipRejectedError,
     OutcomeUnknownError,
     OverloadedError,
     Role,
+    Status,
 )
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Rejected
 from statehouse_server.status import AddStep, Event, MemberStatus, NodeStatus, Phase
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from statehouse_cluster.interfaces import AddProgress, Certificates, Member, Status
-
-    from statehouse_server.storage.state_store import StateStore
-
+from statehouse_server.storage.state_store import StateStore
 
 _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
     OverloadedError: (

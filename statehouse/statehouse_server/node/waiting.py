@@ -7,22 +7,18 @@ import contextlib
 import threading
 import time
 from collections import deque
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from statehouse_cluster.interfaces import Entry, Outcome, Position, StateMachine
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.model import Committed
+from statehouse_server.node.monitoring.counters import Counts, Histogram
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from pathlib import Path
-    from typing import Any
-
-    from statehouse_cluster.interfaces import Entry, Outcome, Position, StateMachine
-
-    from statehouse_server.core.model import Committed
-    from statehouse_server.node.monitoring.counters import Counts, Histogram
-
-    CommitCallback = Callable[[Committed | Exception], None]
+CommitCallback = Callable[[Committed | Exception], None]
 
 _BUSY_GRACE_S = 0.02
 

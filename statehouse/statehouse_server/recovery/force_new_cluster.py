@@ -11,10 +11,11 @@ import os
 import shutil
 import tempfile
 import uuid
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles
@@ -27,28 +28,28 @@ from statehouse_cluster.disk.identity import (
     Identity,
 )
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.interfaces import Entry, Member, Position
+from statehouse_cluster.interfaces import Certificates, Entry, Member, Position
 from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import majority
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
-from statehouse_server.core.model import Expiration, Metadata, Origin, Submission, Transaction
+from statehouse_server.core.codec import Head
+from statehouse_server.core.model import (
+    Answer,
+    Expiration,
+    Metadata,
+    Origin,
+    Submission,
+    Transaction,
+)
+from statehouse_server.core.system_records import SystemRecord
 from statehouse_server.core.validation import check_transaction
 from statehouse_server.node.disk import reserve_bytes_of
 from statehouse_server.storage import state_store
 from statehouse_server.storage.files import opening
 from statehouse_server.storage.files.directory import sync_tree
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from statehouse_cluster.interfaces import Certificates
-
-    from statehouse_server.core.codec import Head
-    from statehouse_server.core.model import Answer
-    from statehouse_server.core.system_records import SystemRecord
 
 _PROBE_S: Final = 1.0
 _PARTS: Final = ("journal", "state")

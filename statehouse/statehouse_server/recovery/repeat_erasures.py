@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 import msgspec
 from msgspec import Struct
@@ -16,12 +17,7 @@ from statehouse_server.recovery.force_new_cluster import (
     append,
     commit_system_record,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.state_store import StateStore
 
 
 class PastErasure(Struct, frozen=True):

@@ -3,37 +3,30 @@
 from __future__ import annotations
 
 import uuid
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from pathlib import Path
 
 from statehouse._backup_format import STALE, BackupError, Reader
 from statehouse_cluster.disk.files import RealFiles
+from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
-from statehouse_server.core.codec import STORE_FORMAT
+from statehouse_server.core.codec import STORE_FORMAT, Head
 from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.force_new_cluster import (
+    NewCluster,
     RecoveryError,
     commit_system_record,
     create_data_directory,
     take_over,
 )
-from statehouse_server.recovery.repeat_erasures import erase_again
+from statehouse_server.recovery.repeat_erasures import PastErasure, erase_again
 from statehouse_server.storage.files.opening import read_state
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from datetime import datetime
-    from pathlib import Path
-
-    from statehouse_cluster.disk.identity import DataDirectory
-
-    from statehouse_server.core.codec import Head
-    from statehouse_server.recovery.force_new_cluster import NewCluster
-    from statehouse_server.recovery.repeat_erasures import PastErasure
 
 
 def restore(

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from typing import Protocol
 
-from statehouse_server.core.model import Committed
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Collection, Sequence
-
-    from statehouse_server.core.errors import LeaderHint
-    from statehouse_server.core.model import Submission
-    from statehouse_server.core.system_records.access import Access
-    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus, Phase
-    from statehouse_server.storage.views import StateView as StateView
-
+from statehouse_server.core.errors import LeaderHint
+from statehouse_server.core.model import Committed, Submission
+from statehouse_server.core.system_records.access import Access
+from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus, Phase
+from statehouse_server.storage.views import StateView as StateView
 
 CommitCallback = Callable[[Committed | Exception], None]
 """Receives a commit's outcome, on the event loop; an exception is what `commit` would raise."""

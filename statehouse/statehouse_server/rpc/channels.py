@@ -8,21 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import grpc
+from google.protobuf.message import Message
+from statehouse_proto.services import Method
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.wire import status_codes
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable, Iterator
-
-    from google.protobuf.message import Message
-    from statehouse_proto.services import Method
 
 _CHANNELS_MAX = 16
 

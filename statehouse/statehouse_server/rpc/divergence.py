@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING
 
 from statehouse_proto.services import CLUSTER_SERVICE, HISTORY_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2
 
 from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
-from statehouse_server.status import Phase
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from statehouse_server.rpc.backend import Backend, StateView
-    from statehouse_server.rpc.channels import Channels
-    from statehouse_server.status import MemberStatus
+from statehouse_server.rpc.backend import Backend, StateView
+from statehouse_server.rpc.channels import Channels
+from statehouse_server.status import MemberStatus, Phase
 
 _log = Log("divergence")
 

@@ -9,31 +9,25 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing, nullcontext
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import grpc
+from google.protobuf.message import Message
+from statehouse_proto.services import Method
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.authentication import AccessController
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.backend import Counts, MethodCounts
 from statehouse_server.rpc.backpressure.calls import only_request
+from statehouse_server.rpc.backpressure.request_budget import Inbox
+from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterable
-
-    from google.protobuf.message import Message
-    from statehouse_proto.services import Method
-
-    from statehouse_server.rpc.auth.authentication import AccessController
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import Counts, MethodCounts
-    from statehouse_server.rpc.backpressure.request_budget import Inbox
-    from statehouse_server.rpc.backpressure.response_budget import Outbox
 
 _log = Log("rpc")
 

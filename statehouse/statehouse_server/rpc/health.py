@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from grpc_health.v1 import health, health_pb2
 from statehouse_proto.services import (
@@ -15,9 +14,7 @@ from statehouse_proto.services import (
 )
 
 from statehouse_server import status
-
-if TYPE_CHECKING:
-    from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backend import Backend
 
 _INTERVAL_S = 0.05
 _SERVING = health_pb2.HealthCheckResponse.SERVING

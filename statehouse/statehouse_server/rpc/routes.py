@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 import grpc
 from statehouse_proto.services import (
@@ -15,20 +15,15 @@ from statehouse_proto.services import (
 )
 
 from statehouse_server.core.errors import Reason
-
-if TYPE_CHECKING:
-    from typing import Any
-
-    from statehouse_server.rpc.auth.service import AccessService
-    from statehouse_server.rpc.handlers import Handlers, Unary
-    from statehouse_server.rpc.services.cluster import ClusterService
-    from statehouse_server.rpc.services.exchange import Exchange
-    from statehouse_server.rpc.services.history import HistoryService
-    from statehouse_server.rpc.services.recent import RecentActivity
-    from statehouse_server.rpc.services.replay import Replays
-    from statehouse_server.rpc.services.state import StateService
-    from statehouse_server.rpc.v1.gateway import V1Gateway
-
+from statehouse_server.rpc.auth.service import AccessService
+from statehouse_server.rpc.handlers import Handlers, Unary
+from statehouse_server.rpc.services.cluster import ClusterService
+from statehouse_server.rpc.services.exchange import Exchange
+from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.rpc.services.recent import RecentActivity
+from statehouse_server.rpc.services.replay import Replays
+from statehouse_server.rpc.services.state import StateService
+from statehouse_server.rpc.v1.gateway import V1Gateway
 
 MethodHandlers = dict[str, "grpc.RpcMethodHandler[Any, Any]"]
 

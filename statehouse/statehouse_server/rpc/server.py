@@ -8,8 +8,9 @@ import math
 import os
 import socket
 import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import grpc
 from grpc_health.v1 import health, health_pb2_grpc
@@ -27,13 +28,15 @@ from statehouse_server.core import limits
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, AccessController
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
+from statehouse_server.rpc.auth.identity import OwnerOf
 from statehouse_server.rpc.auth.service import AccessService
+from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure import request_budget, response_budget, sockets
 from statehouse_server.rpc.backpressure.calls import Calls
 from statehouse_server.rpc.backpressure.request_budget import Inbox
 from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.backpressure.scheduler import Pacer
-from statehouse_server.rpc.channels import Channels, server_credentials
+from statehouse_server.rpc.channels import Certificates, Channels, server_credentials
 from statehouse_server.rpc.divergence import DivergenceCheck
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.health import Health
@@ -48,6 +51,7 @@ from statehouse_server.rpc.routes import (
 from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.rpc.services.points import NowUs
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
@@ -56,16 +60,6 @@ from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 from statehouse_server.supervisor import supervise
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping
-    from pathlib import Path
-
-    from statehouse_server.rpc.auth.identity import OwnerOf
-    from statehouse_server.rpc.backend import Backend
-    from statehouse_server.rpc.channels import Certificates
-    from statehouse_server.rpc.services.points import NowUs
-
 
 _log = Log("rpc")
 

@@ -1,4 +1,4 @@
-"""When disks are too full for writes, and who can lead instead."""
+"""Disk pressure: when writes are rejected, and which member can take over."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from statehouse_server.node.disk import disk_pressure, reserve_bytes_of
 
 
 def status(full, silent=(), names=("n1", "n2", "n3")):
-    """n1 leads; n3 is the furthest, and n4 does not vote."""
+    """n1 is the leader, n3 is the most up to date, and n4 is a learner."""
     members = tuple(
         MemberStatus(
             Member(name, "", "", ""),
             voter=True,
             connected=name not in silent,
-            match_index=place,
+            match_index=position,
             has_room=name not in full,
         )
-        for place, name in enumerate(names)
+        for position, name in enumerate(names)
     )
     learner = MemberStatus(Member("n4", "", "", ""), False, True, 9, has_room=False)
     return Status("n1", "", "", Role.LEADER, 1, None, True, (*members, learner), 0, 0, 0, 0)
 
 
 @pytest.mark.parametrize("full", [(), ("n2",), ("n3",)])
-def test_writes_go_on_while_the_leader_and_a_majority_have_room(full):
+def test_writes_continue_while_the_leader_and_a_quorum_have_space(full):
     assert disk_pressure(status(full)) is None
 
 
@@ -40,11 +40,11 @@ def test_writes_go_on_while_the_leader_and_a_majority_have_room(full):
         (("n1", "n2", "n3"), (), ""),
     ],
 )
-def test_else_a_member_with_room_leads_if_that_helps(full, silent, successor):
+def test_member_with_space_takes_over_if_that_restores_writes(full, silent, successor):
     assert disk_pressure(status(full, silent)) == (full, successor)
 
 
-def test_a_node_alone_needs_its_own_room():
+def test_single_node_needs_its_own_space():
     assert disk_pressure(status((), names=("n1",))) is None
     assert disk_pressure(status(("n1",), names=("n1",))) == (("n1",), "")
 

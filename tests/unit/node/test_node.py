@@ -28,12 +28,12 @@ def submission(sequence=1):
 
 
 async def refusal(awaitable):
-    with pytest.raises(RequestError) as refused:
+    with pytest.raises(RequestError) as error:
         await awaitable
-    return refused.value
+    return error.value
 
 
-def test_a_view_holds_what_was_committed_before_it_was_asked_for(tmp_path):
+def test_view_includes_earlier_commits(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             committed = await served.node.commit(submission())
@@ -48,14 +48,14 @@ def test_a_view_holds_what_was_committed_before_it_was_asked_for(tmp_path):
     run(scenario)
 
 
-def test_a_node_is_committing_until_a_moment_after_the_last_commit(tmp_path, monkeypatch):
+def test_is_committing_stays_true_briefly_after_the_last_commit(tmp_path, monkeypatch):
     monkeypatch.setattr(waiting, "_BUSY_GRACE_S", 3600)
 
     async def scenario():
         async with serving(tmp_path) as served:
             assert not served.node.is_committing()
             await served.node.commit(submission())
-            # Long reads rest for writers who are about to send their next commits.
+            # Long reads are throttled for writers that are about to send more commits.
             assert served.node.is_committing()
             monkeypatch.undo()
             while served.node.is_committing():
@@ -64,8 +64,8 @@ def test_a_node_is_committing_until_a_moment_after_the_last_commit(tmp_path, mon
     run(scenario)
 
 
-def test_long_reads_do_not_rest_for_steps_of_trimming(tmp_path):
-    """Nobody waits for these, and while they last `verify` took ten times as long."""
+def test_retention_steps_do_not_throttle_long_reads(tmp_path):
+    """No client waits for these steps, and throttling made `verify` ten times slower."""
 
     async def scenario():
         async with serving(tmp_path) as served:
@@ -79,7 +79,7 @@ def test_long_reads_do_not_rest_for_steps_of_trimming(tmp_path):
     run(scenario)
 
 
-def test_a_commit_wakes_the_event_loop_for_its_answer_only(tmp_path, monkeypatch):
+def test_commit_wakes_the_event_loop_only_for_its_result(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as served:
             loop, wake_ups = asyncio.get_running_loop(), []
@@ -94,7 +94,7 @@ def test_a_commit_wakes_the_event_loop_for_its_answer_only(tmp_path, monkeypatch
     run(scenario)
 
 
-def test_the_phase_follows_what_consensus_tells(tmp_path):
+def test_phase_follows_the_consensus_status(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             assert served.node.status().phase is Phase.SERVING
@@ -111,7 +111,7 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as served:
             leader = served.consensus.status().leader
-            with caplog.at_level("INFO", logger="statehouse_server.node"):
+            with caplog.at_level("INFO", logger="statehouse.node"):
                 for term in (2, 3, 3):
                     served.consensus.set_status(
                         role=Role.CANDIDATE, leader=None, term=term, ready=False
@@ -121,8 +121,8 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
                 await asyncio.sleep(0)
 
     run(scenario)
-    told = [record.fields for record in caplog.records if record.message == "Leader changed"]
-    assert told == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
+    result = [record.fields for record in caplog.records if record.message == "Leader changed"]
+    assert result == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
         ({"role": Role.JOINER, "ready": False}, Reason.NOT_READY),
     ],
 )
-def test_a_node_without_a_vote_answers_with_that(tmp_path, told, reason):
+def test_non_voter_rejects_calls_with_its_phase(tmp_path, told, reason):
     async def scenario():
         async with serving(tmp_path) as served:
             node = served.node
@@ -146,7 +146,7 @@ def test_a_node_without_a_vote_answers_with_that(tmp_path, told, reason):
     run(scenario)
 
 
-def test_a_leader_that_cannot_propose_yet_is_no_leader_to_be_sent_to(tmp_path):
+def test_leader_is_not_advertised_before_it_is_ready(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.set_status(ready=False)
@@ -157,7 +157,7 @@ def test_a_leader_that_cannot_propose_yet_is_no_leader_to_be_sent_to(tmp_path):
     run(scenario)
 
 
-def test_a_refusal_of_consensus_is_definite_and_told_with_a_hint(tmp_path):
+def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.reject_proposals = 1
@@ -176,7 +176,7 @@ def test_a_refusal_of_consensus_is_definite_and_told_with_a_hint(tmp_path):
         (TimeoutError(), Reason.OUTCOME_UNKNOWN),
     ],
 )
-def test_every_error_of_consensus_has_its_reason_and_some_words(tmp_path, error, reason):
+def test_every_consensus_error_has_a_reason_and_a_message(tmp_path, error, reason):
     async def scenario():
         async with serving(tmp_path) as served:
 
@@ -184,14 +184,14 @@ def test_every_error_of_consensus_has_its_reason_and_some_words(tmp_path, error,
                 raise error
 
             served.consensus.remove_member = fail
-            refused = await refusal(served.node.remove_member("n2"))
-            assert refused.reason is reason
-            assert refused.message
+            rejected = await refusal(served.node.remove_member("n2"))
+            assert rejected.reason is reason
+            assert rejected.message
 
     run(scenario)
 
 
-def test_a_leader_that_is_asked_to_lead_answers_that_it_does(tmp_path):
+def test_transfer_to_the_current_leader_succeeds(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             leader = await served.node.transfer("n1")
@@ -202,7 +202,7 @@ def test_a_leader_that_is_asked_to_lead_answers_that_it_does(tmp_path):
     run(scenario)
 
 
-def test_a_lead_that_no_majority_confirms_is_not_claimed(tmp_path):
+def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.confirms_reads = False
@@ -211,7 +211,7 @@ def test_a_lead_that_no_majority_confirms_is_not_claimed(tmp_path):
     run(scenario)
 
 
-def test_an_addition_goes_on_when_its_caller_left(tmp_path):
+def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             ended = []
@@ -236,7 +236,7 @@ def test_an_addition_goes_on_when_its_caller_left(tmp_path):
     run(scenario)
 
 
-def test_growth_is_waited_for_and_leadership_watched_meanwhile(tmp_path):
+def test_wait_beyond_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             waits = asyncio.create_task(served.node.wait_beyond(0, stale=False))
@@ -257,7 +257,7 @@ def test_growth_is_waited_for_and_leadership_watched_meanwhile(tmp_path):
     run(scenario)
 
 
-def test_draining_waits_for_what_is_under_way_but_not_for_ever(tmp_path, monkeypatch):
+def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.hold = True
@@ -289,17 +289,17 @@ def test_draining_waits_for_what_is_under_way_but_not_for_ever(tmp_path, monkeyp
 def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            told = []
-            served.node._on_fatal = told.append
+            result = []
+            served.node._on_fatal = result.append
             error = OSError("disk")
             served.consensus.on_fatal(error)
-            assert told == [error]
+            assert result == [error]
             assert served.node.status().phase is Phase.FAILED
 
     run(scenario)
 
 
-def test_a_second_process_may_not_use_the_files(tmp_path):
+def test_data_directory_is_locked(tmp_path):
     first = NodeFiles(tmp_path, "n1", now_us=lambda: 1)
     with pytest.raises(DirectoryInUseError):
         NodeFiles(tmp_path, "n1", now_us=lambda: 1)
@@ -307,7 +307,7 @@ def test_a_second_process_may_not_use_the_files(tmp_path):
     NodeFiles(tmp_path, "n1", now_us=lambda: 1).close()
 
 
-def test_files_in_memory_are_gone_when_closed():
+def test_use_memory_files_are_removed_on_close():
     files = NodeFiles(None, "n1", now_us=lambda: 1)
     path = files.directory.path
     assert path.exists()
@@ -315,7 +315,7 @@ def test_files_in_memory_are_gone_when_closed():
     assert not path.parent.exists()
 
 
-def test_a_read_at_a_time_waits_for_commits_that_may_still_get_that_time(tmp_path):
+def test_read_at_a_time_waits_for_commits_that_may_get_that_timestamp(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             committed = await served.node.commit(submission())

@@ -1,4 +1,4 @@
-"""A node returns the space of trimmed history by its size, and at once when space is short."""
+"""Trimmed history is compacted once it is large enough, or at once under disk pressure."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_a_failed_compaction_is_not_logged_as_done_and_is_retried(tmp_path, monk
     store.close()
 
 
-def test_a_backup_on_a_full_disk_is_aborted_only_once_it_takes_space(tmp_path):
+def test_backup_on_a_full_disk_is_aborted_only_once_it_uses_space(tmp_path):
     store, copy = trimmed_store(tmp_path), tmp_path / "out" / "copy-1"
     copy.parent.mkdir()
     store.copy(copy)

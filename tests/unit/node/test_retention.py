@@ -1,4 +1,4 @@
-"""The leader trims what no rule keeps, and gives the space back."""
+"""The leader trims history that no rule keeps, and the space is reclaimed."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ DAY_US = 24 * 60 * 60 * 1_000_000
     ],
     ids=["under way", "too little is new", "enough is new", "a day later"],
 )
-def test_a_search_begins_when_it_is_worth_it(sweep, reachable, now_us, due):
+def test_when_a_pass_is_due(sweep, reachable, now_us, due):
     assert retention.is_due(sweep, reachable, now_us) == due
 
 
-def test_a_full_cluster_searches_again_without_new_events():
+def test_full_cluster_runs_passes_without_new_events():
     sweep = Sweep(kept=100, ended_through=500, ended_at_us=1)
     assert not retention.is_due(sweep, 500, 60_000_000)
     assert retention.is_due(sweep, 500, 60_000_000, is_short=True)
     assert not retention.is_due(sweep, 500, 1_000_000, is_short=True)
 
 
-def test_a_running_node_trims_and_gives_the_space_back(tmp_path, monkeypatch):
+def test_running_node_trims_and_reclaims_space(tmp_path, monkeypatch):
     asyncio.run(_trim_on_a_running_node(tmp_path, monkeypatch))
 
 
@@ -82,7 +82,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
         assert (verdict.fault, verdict.trimmed) == ("", 49)
 
 
-def test_beside_commits_trimming_works_an_eighth_of_the_time():
+def test_trimming_is_throttled_to_an_eighth_under_write_load():
     asyncio.run(_trim_beside_commits())
 
 
@@ -94,27 +94,27 @@ async def _trim_beside_commits():
         began_s.append(loop.time())
         store.head.commit_ts += 1  # Somebody else's.
 
-    trimming = retention.Retention(SimpleNamespace(commit=commit), store, None)
+    trimming = retention.RetentionWorker(SimpleNamespace(commit=commit), store, None)
     for _ in range(4):
         await trimming._step()
     assert began_s[-1] - began_s[0] >= 3 * 8 * store.trimming_s
 
 
-def test_a_leader_whose_clock_is_off_trims_nothing(tmp_path, monkeypatch):
+def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
     asyncio.run(_lead_with_a_wrong_clock(tmp_path, monkeypatch))
 
 
 async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     async with serving(tmp_path) as served:
-        endings = served.node._retention._expiry
+        expirations = served.node._retention._expiry
         looked = asyncio.Event()
 
         def clock_fault():
             looked.set()
             return "the clock is off"
 
-        monkeypatch.setattr(endings, "_clock_fault", clock_fault)
+        monkeypatch.setattr(expirations, "_clock_fault", clock_fault)
         await served.commit(rule("a", versions=1))
         await looked.wait()
         with served.node._store.view() as view:
@@ -135,13 +135,13 @@ async def _lead_after_a_wrong_clock(tmp_path):
         for text in "12":
             await served.commit(("a", "k", text))
         now_us += 2 * limits.RECEIPT_WINDOW_US
-        # Nobody can say yet whether it is right now, or was before.
+        # It is not known yet whether the old or the new time is correct.
         assert not trimming._must_trim()
-        trimming._rests_until_s = 0.0
+        trimming._paused_until_s = 0.0
         assert trimming._must_trim()
         others.clocks_ahead = {"n2": -40 * DAY_US / 1e6}
         now_us += 40 * DAY_US
-        # The others know better, so this commit is not dated next month.
+        # The other clocks disagree, so this commit is not dated next month.
         assert (await served.commit(("a", "k", "3"))).committed_at_us == now_us - 40 * DAY_US
         others.clocks_ahead = {"n2": 0.0}
         await served.commit(("a", "k", "4"))
@@ -151,11 +151,11 @@ async def _lead_after_a_wrong_clock(tmp_path):
         assert "dated 40 days, 0:00:00 later than the clock of n1" in status.expiry_fault
         now_us += 40 * DAY_US
         assert not trimming._must_trim()
-        trimming._rests_until_s = 0.0
+        trimming._paused_until_s = 0.0
         assert trimming._must_trim()
 
 
-def test_a_full_disk_takes_what_frees_space(tmp_path):
+def test_full_disk_accepts_commits_that_free_space(tmp_path):
     asyncio.run(_free_space_on_a_full_disk(tmp_path))
 
 
@@ -167,14 +167,14 @@ async def _free_space_on_a_full_disk(tmp_path):
             await served.commit(("a", "k", "2"))
         assert caught.value.reason == "REASON_STORAGE_FULL"
         assert (await served.commit(rule("a", versions=1))).commit_ts == 2
-        # Also beside what is refused.
-        writer, answers = Writer(), asyncio.Queue()
+        # Even in a batch with a commit that is rejected.
+        writer, responses = Writer(), asyncio.Queue()
         some = [write("k"), mark(Rule("a", versions=2)), write("k")]
         served.node.submit(
-            [(codec.decode_submission(writer.submit(one)), answers.put_nowait) for one in some]
+            [(codec.decode_submission(writer.submit(item)), responses.put_nowait) for item in some]
         )
-        told = [await answers.get() for _ in some]
-        assert [one.commit_ts for one in told if isinstance(one, Committed)] == [3]
+        result = [await responses.get() for _ in some]
+        assert [item.commit_ts for item in result if isinstance(item, Committed)] == [3]
 
 
 def test_a_full_disk_accepts_deleting_what_holds_up_retention(tmp_path):

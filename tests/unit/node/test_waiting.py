@@ -17,7 +17,7 @@ def test_a_waiter_whose_condition_holds_does_not_wait():
     asyncio.run(scenario())
 
 
-def test_a_pulse_from_another_thread_makes_every_waiter_look_again():
+def test_notification_from_another_thread_wakes_every_waiter():
     async def scenario():
         notifier = Notifier(asyncio.get_running_loop())
         reached = 0
@@ -39,7 +39,7 @@ def test_a_pulse_from_another_thread_makes_every_waiter_look_again():
     asyncio.run(scenario())
 
 
-def test_a_condition_that_refuses_ends_the_wait():
+def test_condition_that_raises_ends_the_wait():
     async def scenario():
         def refuse():
             raise LookupError
@@ -50,7 +50,7 @@ def test_a_condition_that_refuses_ends_the_wait():
     asyncio.run(scenario())
 
 
-def test_a_send_after_the_loop_has_closed_is_harmless():
+def test_notify_after_the_loop_has_closed_is_harmless():
     async def scenario():
         notifier = Notifier(asyncio.get_running_loop())
         task = asyncio.create_task(notifier.wait_until(lambda: False))
@@ -89,7 +89,7 @@ class CountingNotifier:
         self.sent += 1
 
 
-def test_a_machine_pulses_after_it_applied_or_installed():
+def test_machine_notifies_after_apply_and_install():
     machine, notifier = Machine(), CountingNotifier()
     notifying = NotifyingMachine(machine, notifier, Histogram())
     assert notifying.apply(["entry"], None, None) == ["result"]
@@ -109,7 +109,7 @@ def run(scenario):
     asyncio.run(bounded())
 
 
-def test_reads_of_one_turn_share_a_barrier_and_later_ones_get_their_own():
+def test_reads_of_one_loop_iteration_share_a_barrier():
     async def scenario():
         asked = []
         barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())
@@ -128,7 +128,7 @@ def test_reads_of_one_turn_share_a_barrier_and_later_ones_get_their_own():
     run(scenario)
 
 
-def test_a_refused_barrier_refuses_every_reader():
+def test_failed_barrier_fails_every_reader():
     async def scenario():
         asked = []
         barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())
@@ -143,7 +143,7 @@ def test_a_refused_barrier_refuses_every_reader():
     run(scenario)
 
 
-def test_a_reader_that_gave_up_does_not_disturb_the_others():
+def test_cancelled_reader_does_not_affect_the_others():
     async def scenario():
         asked = []
         barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())

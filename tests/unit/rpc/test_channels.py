@@ -1,4 +1,4 @@
-"""Nodes call each other, whatever happens to their certificates meanwhile."""
+"""Calls between nodes survive certificate rotation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.helpers.served_node import run
 STATUS = methods(CLUSTER_SERVICE)["Status"]
 
 
-def test_a_node_trusts_a_new_authority_without_a_restart(tmp_path):
+def test_new_ca_is_trusted_without_a_restart(tmp_path):
     authorities = [Authority(tmp_path / name) for name in ("old", "new")]
-    made = [(one.pair.certificate, one.make("node/n1")) for one in authorities]
-    pems = [(authority, pair.certificate, pair.key) for authority, pair in made]
+    created = [(item.pair.certificate, item.make("node/n1")) for item in authorities]
+    pems = [(authority, pair.certificate, pair.key) for authority, pair in created]
     used, clients = pems[0], []
 
     async def status(_, context):

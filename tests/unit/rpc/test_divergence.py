@@ -1,4 +1,4 @@
-"""The rounds of a node that asks the others for their record: whom, where they are compared."""
+"""The periodic consistency check between members."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class SomeView:
 
 
 class SomeNode:
-    """Node n1 at commit_ts 10, with the others as told."""
+    """Node n1 at commit_ts 10, with the given peers."""
 
     def __init__(self, *members, phase=Phase.SERVING):
         self.members = (member(1), *members)
@@ -74,7 +74,7 @@ class SomeNode:
 
 
 class SomeChannels:
-    """Other nodes by address: how far each is, and on which branch; what is not here is silent."""
+    """Peers by address, with their progress and branch. Other addresses do not respond."""
 
     def __init__(self, **nodes):
         self.nodes = nodes
@@ -111,7 +111,7 @@ def after(node, channels, rounds=1):
 GOOD, BAD, ELSE = b"good", b"bad", b"else"
 
 
-def test_nodes_are_compared_as_far_as_both_have_come():
+def test_nodes_are_compared_at_their_last_common_commit():
     node = SomeNode(member(2), member(3))
     channels = SomeChannels(n2=(7, GOOD), n3=(15, GOOD))
     assert after(node, channels) == [True]
@@ -121,7 +121,7 @@ def test_nodes_are_compared_as_far_as_both_have_come():
 
 
 @pytest.mark.parametrize("ahead", [5, 10, 15])
-def test_a_node_that_the_others_contradict_stops_and_says_where(ahead):
+def test_diverged_node_stops_and_reports_the_commit(ahead):
     node = SomeNode(member(2), member(3))
     after(node, SomeChannels(n2=(ahead, BAD), n3=(ahead, BAD)))
     (fault,) = node.faults
@@ -129,7 +129,7 @@ def test_a_node_that_the_others_contradict_stops_and_says_where(ahead):
     assert not node.confirmations
 
 
-def test_a_node_that_a_majority_confirms_goes_on_and_says_who_differs_once(caplog):
+def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
     caplog.set_level("WARNING", "statehouse")
     node = SomeNode(member(2), member(3))
     assert after(node, SomeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
@@ -137,7 +137,7 @@ def test_a_node_that_a_majority_confirms_goes_on_and_says_who_differs_once(caplo
     assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
 
-def test_a_doubt_that_stays_counts_as_a_no():
+def test_repeated_doubtful_rounds_stop_the_node():
     node = SomeNode(member(2), member(3))
     channels = SomeChannels(n3=(10, BAD))
     assert after(node, channels, rounds=DOUBTS_MAX - 1) == [False] * (DOUBTS_MAX - 1)
@@ -146,7 +146,7 @@ def test_a_doubt_that_stays_counts_as_a_no():
     assert len(node.faults) == 1
 
 
-def test_a_doubt_that_is_settled_is_forgotten():
+def test_conclusive_round_resets_the_doubt_count():
     node, channels = SomeNode(member(2), member(3)), SomeChannels(n3=(10, BAD))
     comparison = DivergenceCheck(node, channels, 10)
 
@@ -162,7 +162,7 @@ def test_a_doubt_that_is_settled_is_forgotten():
     assert not node.faults
 
 
-def test_who_is_silent_no_voter_or_of_another_cluster_says_nothing():
+def test_silent_non_voting_and_foreign_nodes_are_ignored():
     silent = SomeNode(member(2), member(3))
     assert after(silent, SomeChannels()) == [False]
     assert not silent.confirmations
@@ -181,7 +181,7 @@ def test_a_node_that_does_not_serve_compares_nothing(phase):
     assert not channels.asked
 
 
-def test_a_node_alone_asks_nobody():
+def test_single_node_makes_no_calls():
     channels = SomeChannels()
     assert after(SomeNode(), channels) == [True]
     assert not channels.asked
@@ -210,7 +210,7 @@ def differs(name="n3", commit_ts=10):
         (3, [differs("n2"), differs()], Verdict.WRONG),
         # The third is silent and could confirm either.
         (3, [differs()], Verdict.DOUBTFUL),
-        # Of two, nobody knows which is right: neither may go on.
+        # With two nodes it is unknown which is right, so neither may continue.
         (2, [differs()], Verdict.WRONG),
         (5, [agrees(), agrees("n3"), differs("n4"), differs("n5")], Verdict.CONFIRMED),
         (5, [agrees(), differs("n3"), differs("n4"), differs("n5")], Verdict.WRONG),
@@ -219,34 +219,34 @@ def differs(name="n3", commit_ts=10):
         (4, [agrees(), agrees("n3"), differs("n4")], Verdict.CONFIRMED),
     ],
 )
-def test_a_node_goes_on_only_with_a_majority_when_somebody_differs(voters, told, verdict):
+def test_node_continues_after_a_difference_only_with_a_quorum(voters, told, verdict):
     assert evaluate(voters, told) is verdict
 
 
-def test_who_lags_behind_the_difference_confirms_nothing():
+def test_peer_lagging_behind_the_difference_confirms_nothing():
     assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.DOUBTFUL
     assert evaluate(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
-    # It agrees as far as the one, but the other was found further on.
-    told = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
-    assert evaluate(5, told) is Verdict.DOUBTFUL
+    # It agrees at the first difference, but the second is at a later commit.
+    result = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
+    assert evaluate(5, result) is Verdict.DOUBTFUL
 
 
-def test_of_a_sound_majority_none_ever_stops_and_who_is_wrong_always_does():
+def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
     """Every way to be silent or lag: right ones are 3 of 5, so they never come to WRONG."""
     for ones in product(("silent", "lags", "told"), repeat=4):
         right = [
             differs(f"n{number}")
             if number > 3
-            else agrees(f"n{number}", 10 if one == "told" else 5)
-            for number, one in enumerate(ones, 2)
-            if one != "silent" and (number <= 3 or one == "told")
+            else agrees(f"n{number}", 10 if item == "told" else 5)
+            for number, item in enumerate(ones, 2)
+            if item != "silent" and (number <= 3 or item == "told")
         ]
         assert evaluate(5, right) is not Verdict.WRONG
     everybody = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
     assert evaluate(5, everybody) is Verdict.WRONG
 
 
-def test_the_fault_names_the_place_both_hashes_who_differs_and_what_to_do():
+def test_error_names_the_commit_both_hashes_the_peers_and_the_fix():
     text = str(divergence_of("n1", 3, [differs("n3", 12), differs("n2", 10)]))
     assert "commit_ts 10" in text
     assert OWN.hex() in text

@@ -1,4 +1,4 @@
-"""How calls are refused."""
+"""Quota delays and request size handling in the gRPC handlers."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.rpc.handlers import Handlers
 
 
-def test_who_is_beyond_a_quota_hears_it_only_when_something_is_left():
+def test_quota_error_is_delayed_until_the_quota_refills():
     async def scenario():
         handlers, now_s = Handlers(None, None, None), asyncio.get_running_loop().time
         began_s = now_s()
-        refused = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
-        await asyncio.gather(*map(handlers._delay, refused))
+        error = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
+        await asyncio.gather(*map(handlers._delay, error))
         # Each waits longer than the one before it.
         assert now_s() - began_s >= 0.15
-        assert {failure.retry_after_ms for failure in refused} == {1}
+        assert {failure.retry_after_ms for failure in error} == {1}
         # Others do not wait at all.
         with pytest.raises(StopIteration):
             handlers._delay(RequestError(Reason.OVERLOADED, "the queue is full")).send(None)
@@ -28,11 +28,11 @@ def test_who_is_beyond_a_quota_hears_it_only_when_something_is_left():
     asyncio.run(scenario())
 
 
-def test_a_list_beyond_a_quota_is_refused_as_late_as_a_read():
+def test_quota_error_of_a_stream_is_delayed_too():
     async def scenario():
         beyond = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
-        guard = Mock(caller=AsyncMock(), authorize=Mock(side_effect=beyond))
-        handlers = Handlers(Mock(), Mock(), Counts(), guard)
+        controller = Mock(caller=AsyncMock(), authorize=Mock(side_effect=beyond))
+        handlers = Handlers(Mock(), Mock(), Counts(), controller)
         aborted = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=aborted, read=AsyncMock(return_value=b""))
         context.time_remaining.return_value = None
@@ -45,7 +45,7 @@ def test_a_list_beyond_a_quota_is_refused_as_late_as_a_read():
     asyncio.run(scenario())
 
 
-def test_requests_that_grow_when_they_are_decoded_are_answered_one_at_a_time():
+def test_expanding_requests_are_processed_one_at_a_time():
     async def scenario():
         in_flight = []
 

@@ -1,4 +1,4 @@
-"""The server takes what comes to it, however much comes at once."""
+"""The gRPC server under overload."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from statehouse_server.core import limits
 from tests.helpers.served_node import run, serving
 
 
-def test_calls_that_come_faster_than_they_are_taken_are_answered(tmp_path):
+def test_burst_of_pending_calls_is_served(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             # gRPC itself would cancel some of more than a thousand.
             calls = [node.call("cluster", "Status", timeout=50) for _ in range(2000)]
-            answers = await asyncio.gather(*calls, return_exceptions=True)
-            assert [one for one in answers if isinstance(one, Exception)] == []
+            responses = await asyncio.gather(*calls, return_exceptions=True)
+            assert [item for item in responses if isinstance(item, Exception)] == []
 
     run(scenario)
 
@@ -30,7 +30,7 @@ def test_calls_that_come_faster_than_they_are_taken_are_answered(tmp_path):
 @pytest.mark.parametrize(
     "path", ["/statehouse.v2.StateService/Get", "/grpc.health.v1.Health/Check"]
 )
-def test_clients_that_leave_many_calls_open_keep_no_place_from_others(tmp_path, monkeypatch, path):
+def test_clients_with_many_open_calls_do_not_lock_out_others(tmp_path, monkeypatch, path):
     monkeypatch.setattr(limits, "CALLS_MAX", 20)
 
     async def scenario():
@@ -50,7 +50,7 @@ def test_clients_that_leave_many_calls_open_keep_no_place_from_others(tmp_path, 
     run(scenario)
 
 
-def test_a_call_without_a_request_is_refused(tmp_path):
+def test_call_without_a_request_is_rejected(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             call = node.channel.stream_stream("/statehouse.v2.StateService/Get")()
@@ -60,12 +60,12 @@ def test_a_call_without_a_request_is_refused(tmp_path):
     run(scenario)
 
 
-def test_memory_that_is_free_again_goes_back_to_the_system(tmp_path):
+def test_freed_memory_is_returned_to_the_os(tmp_path):
     async def scenario():
         async with serving(tmp_path):
             blocks = [bytes(100_000) for _ in range(1000)]
             full_bytes = process.memory_bytes()
-            # Malloc gives back only what lies behind the last block in use.
+            # malloc returns only the memory after the last block in use.
             del blocks[:-1]
             while process.memory_bytes() > full_bytes - 60_000_000:
                 await asyncio.sleep(0.05)
@@ -73,7 +73,7 @@ def test_memory_that_is_free_again_goes_back_to_the_system(tmp_path):
     run(scenario)
 
 
-def test_who_watches_over_memory_outlives_a_moment_without_free_files(tmp_path, monkeypatch):
+def test_memory_job_survives_running_out_of_file_descriptors(tmp_path, monkeypatch):
     looks = Counter()
 
     def no_file_is_free():

@@ -5,14 +5,12 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records.access import Quota
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 COMMITTED: Final = "committed"
 _LIKELY: Final = (

@@ -7,25 +7,19 @@ their cardinality is unbounded, and their names may be confidential.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as MetricFamily
 from prometheus_client.registry import Collector
 
-from statehouse_server.node.monitoring.counters import Histogram
-from statehouse_server.status import Phase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse_server.node.monitoring.counters import Counts
-    from statehouse_server.node.monitoring.usage import DiskUsage, ProcessUsage
-    from statehouse_server.status import MemberStatus, NodeStatus
+from statehouse_server.node.monitoring.counters import Counts, Histogram
+from statehouse_server.node.monitoring.usage import DiskUsage, ProcessUsage
+from statehouse_server.status import MemberStatus, NodeStatus, Phase
 
 Value = float | Histogram | Mapping[tuple[str, ...], float | Histogram] | None
 """A number or a histogram, or one per set of label values. None if currently unknown."""

@@ -6,16 +6,13 @@ import contextlib
 import os
 import shutil
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import psutil
+from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse_server import process
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from statehouse_cluster.disk.identity import DataDirectory
 
 
 class ProcessUsage(NamedTuple):

@@ -8,40 +8,33 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records import access
-from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.authorization import KnownCaller
+from statehouse_server.core.system_records.access import Access
+from statehouse_server.rpc.auth.authorization import Caller, Denials, KnownCaller
 from statehouse_server.rpc.auth.identity import (
     FOR_USER,
     HEADER,
     SCHEME,
+    Context,
+    OwnerOf,
     Owners,
     header_of,
     user_of,
 )
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, digest_of
 from statehouse_server.rpc.auth.requirements import NEEDS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from typing import Any
-
-    from statehouse_server.core.system_records.access import Access
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.auth.identity import Context, OwnerOf
-    from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backend import Backend
 
 CERTIFICATES: Final = "certificates"
 TOKENS: Final = "tokens"
 
-_log = Log("access")
 
 _COMMITS: Final = {
     methods(service)[name].path
@@ -59,7 +52,6 @@ _LEADER_ONLY: Final = _COMMITS | {
 }
 """Methods that only the leader serves, in addition to linearizable reads."""
 _STALE: Final = common_pb2.CONSISTENCY_STALE
-_DENIALS_PER_SECOND_MAX: Final = 20
 _CATCH_UP_S: Final = 0.5
 """Shorter than the time a client waits for one node."""
 
@@ -213,20 +205,3 @@ class AccessController:
                 "this node is lagging or has no leader, and may not know this user yet; use "
                 "another node",
             ) from None
-
-
-class Denials:
-    """Logs denied calls, rate-limited so that unauthenticated clients cannot fill the disk."""
-
-    def __init__(self) -> None:
-        self._second = self._count = 0
-
-    def note(self, **fields: str) -> None:
-        second = int(time.monotonic())
-        if second != self._second:
-            if self._count > _DENIALS_PER_SECOND_MAX:
-                _log.warning("Denied more calls", count=self._count - _DENIALS_PER_SECOND_MAX)
-            self._second, self._count = second, 0
-        self._count += 1
-        if self._count <= _DENIALS_PER_SECOND_MAX:
-            _log.warning("Denied a call", **fields)

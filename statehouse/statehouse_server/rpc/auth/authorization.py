@@ -3,33 +3,34 @@
 from __future__ import annotations
 
 import math
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
+
+from statehouse_proto.v2.state_pb2 import CommitRequest
 
 from statehouse_server.core import system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
 from statehouse_server.core.errors import Denied, LimitExceeded, Reason, RequestError
+from statehouse_server.core.model import Operation, Transaction
+from statehouse_server.core.query_results import CursorRow
 from statehouse_server.core.system_records import access
-from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME
+from statehouse_server.logs import Log
+from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME, Context, Owners
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Permissions, digest_of
+from statehouse_server.rpc.auth.quotas import QuotaExceeded
 from statehouse_server.rpc.auth.requirements import ADD, needs_of
+from statehouse_server.rpc.backend import Backend
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+Headers = tuple[tuple[str, str], ...] | None
+Merged = list[tuple[str, int]]
 
-    from statehouse_proto.v2.state_pb2 import CommitRequest
+_log = Log("access")
 
-    from statehouse_server.core.model import Operation, Transaction
-    from statehouse_server.core.query_results import CursorRow
-    from statehouse_server.rpc.auth.authentication import AccessController
-    from statehouse_server.rpc.auth.identity import Context
-    from statehouse_server.rpc.auth.quotas import QuotaExceeded
-
-    Headers = tuple[tuple[str, str], ...] | None
-    Merged = list[tuple[str, int]]
-
+_DENIALS_PER_SECOND_MAX: Final = 20
 _LABELS_MAX: Final = 1024
 """The maximum number of an agent's labels that are searched for earlier merges."""
 
@@ -91,6 +92,37 @@ class Caller:
 UNRESTRICTED: Final = Caller()
 
 
+class Denials:
+    """Logs denied calls, rate-limited so that unauthenticated clients cannot fill the disk."""
+
+    def __init__(self) -> None:
+        self._second = self._count = 0
+
+    def note(self, **fields: str) -> None:
+        second = int(time.monotonic())
+        if second != self._second:
+            if self._count > _DENIALS_PER_SECOND_MAX:
+                _log.warning("Denied more calls", count=self._count - _DENIALS_PER_SECOND_MAX)
+            self._second, self._count = second, 0
+        self._count += 1
+        if self._count <= _DENIALS_PER_SECOND_MAX:
+            _log.warning("Denied a call", **fields)
+
+
+class Controller(Protocol):
+    """The part of `AccessController` that a caller consults."""
+
+    backend: Backend
+    denials: Denials
+    known_rules: AccessRules
+    now_us: Callable[[], int]
+    owners: Owners
+
+    def rules(self) -> AccessRules: ...
+
+    def require_recent_rules(self) -> None: ...
+
+
 class KnownCaller(Caller):
     """A caller authenticated by a certificate or a token."""
 
@@ -103,7 +135,7 @@ class KnownCaller(Caller):
 
     def __init__(
         self,
-        controller: AccessController,
+        controller: Controller,
         context: Context,
         user: str = "",
         *,

@@ -7,7 +7,9 @@ that directory controls the node anyway. Each hash is used only once, even after
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason, RequestError
@@ -22,12 +24,7 @@ from statehouse_server.core.model import (
 from statehouse_server.core.system_records import access
 from statehouse_server.core.system_records.access import ADMIN, Token, User
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from statehouse_server.rpc.backend import Backend, StateView
+from statehouse_server.rpc.backend import Backend, StateView
 
 FILE: Final = "first-admin"
 _POLL_S: Final = 0.5

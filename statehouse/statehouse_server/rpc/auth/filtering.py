@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 from msgspec import structs
+from statehouse_proto.v2 import history_pb2, state_pb2
 
-if TYPE_CHECKING:
-    from typing import Any
-
-    from statehouse_proto.v2 import history_pb2, state_pb2
-
-    from statehouse_server.core.model import Event
-    from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.core.model import Event
+from statehouse_server.rpc.auth.authorization import Caller
 
 HIDDEN: Final = "hidden"
 """Replaces redacted agent and key names."""

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 from statehouse import _x509
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.permissions import NODE
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any
-
-    OwnerOf = Callable[[Iterable[tuple[str, str]]], str]
-    """Maps a certificate's (kind, name) pairs to "user/NAME", "node/NAME" or ""."""
-    Context = Any
-    """A gRPC servicer context."""
+OwnerOf = Callable[[Iterable[tuple[str, str]]], str]
+"""Maps a certificate's (kind, name) pairs to "user/NAME", "node/NAME" or ""."""
+Context = Any
+"""A gRPC servicer context."""
 
 HEADER: Final = "authorization"
 SCHEME: Final = "Bearer "

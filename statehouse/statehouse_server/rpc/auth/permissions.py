@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cached_property
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse_server.core.limits import NAME_BYTES_MAX
 from statehouse_server.core.system_records.access import (
@@ -15,16 +16,15 @@ from statehouse_server.core.system_records.access import (
     ROLES,
     USERS,
     WRITE,
+    Access,
+    Grant,
+    Quota,
     Revocation,
     Role,
+    Token,
     User,
 )
 from statehouse_server.rpc.auth.quotas import Budget, lowest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from statehouse_server.core.system_records.access import Access, Grant, Quota, Token
 
 NODE: Final = "node"
 """The user name of a node that authenticates by token."""

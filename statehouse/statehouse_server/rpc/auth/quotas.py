@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from statehouse_server.core.system_records.access import NO_QUOTA, Quota
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _SLACK_S: Final = 0.001
 """Added to the retry delay, so that the bucket is not empty when the client retries."""

@@ -5,8 +5,8 @@ A method without requirements is open to every authenticated user.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from statehouse_proto.services import (
     ACCESS_SERVICE,
@@ -17,14 +17,9 @@ from statehouse_proto.services import (
 )
 
 from statehouse_server.core import system_records
-from statehouse_server.core.model import Action
+from statehouse_server.core.model import Action, Operation, Transaction
 from statehouse_server.core.system_records.access import ADMIN, ERASE, OPERATE, READ, WRITE
 from statehouse_server.rpc.auth.permissions import Need
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from statehouse_server.core.model import Operation, Transaction
 
 Needs = Callable[[Any], Iterable[Need]]
 """What a request needs."""

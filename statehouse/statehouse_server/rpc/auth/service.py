@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 from statehouse_proto.v2 import access_pb2, common_pb2
 
@@ -15,14 +15,10 @@ from statehouse_server.core.system_records.access import (
     Role,
     User,
 )
+from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.permissions import Need
+from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.wire import system_records
-
-if TYPE_CHECKING:
-    from typing import Any
-
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import Backend, StateView
 
 
 class AccessService:
@@ -45,7 +41,7 @@ class AccessService:
                     "committed_at_us": record.committed_at_us,
                 }
                 if isinstance(entry, Revocation) and entry.owner:
-                    response.banned_earlier.append(system_records.ban_to_wire(entry))
+                    response.banned_earlier.append(system_records.revocation_to_wire(entry))
                 elif isinstance(entry, Revocation):
                     response.banned.append(entry.serial)
                 elif isinstance(entry, User):

@@ -8,6 +8,7 @@ the connection with the most calls is closed.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -15,9 +16,7 @@ import grpc
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
+if TYPE_CHECKING:  # Generic only in the stubs.
     Handler = grpc.RpcMethodHandler[Any, Any]
 
 _log = Log("rpc")

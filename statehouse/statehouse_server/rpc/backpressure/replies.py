@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
+from statehouse_server.core.model import Committed
+from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.wire import commits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_server.core.model import Committed
-    from statehouse_server.rpc.backpressure.response_budget import Outbox
 
 _COMMITTED_BYTES_MAX = 1024 * 1024
 """The size after which no more commit replies are added to a message."""

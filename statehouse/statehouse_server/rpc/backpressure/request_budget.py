@@ -12,17 +12,14 @@ import asyncio
 import math
 import time
 from collections import Counter
+from collections.abc import AsyncIterable, Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterable, Callable
-    from typing import Final
 
 _log = Log("rpc")
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import grpc
 
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import grpc
 
 _log = Log("rpc")
 

@@ -11,14 +11,11 @@ import asyncio
 import heapq
 import itertools
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Final
-
-    from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import Outbox
 
 TURN_S: Final = 0.002
 """How long a read works before others get the loop."""

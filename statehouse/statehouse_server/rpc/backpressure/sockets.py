@@ -10,13 +10,10 @@ import resource
 import socket
 import struct
 import sys
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Final
 from urllib.parse import quote
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from typing import Final
 
 _FILES_KEPT: Final = 64
 _INTERNET: Final = (socket.AF_INET, socket.AF_INET6)

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from typing import TypeVar
+
+from google.protobuf.message import Message
 
 from statehouse_server.core import limits
-from statehouse_server.rpc.backpressure.scheduler import QUIET_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-
-    from google.protobuf.message import Message
-
-    from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.backpressure.scheduler import QUIET_S, Pacer
 
 Row = TypeVar("Row")
 

@@ -1,1 +1,1 @@
-"""The native services: each call from request to response."""
+"""The statehouse.v2 services."""

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING
 
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server import addresses
 from statehouse_server.core.codec import HASH_BYTES
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire import cluster
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from statehouse_server.rpc.backend import Backend
-    from statehouse_server.rpc.backpressure.scheduler import Pacer
 
 _MEMBER_NAME_CHARACTERS_MAX = 256
 
@@ -64,7 +60,7 @@ class ClusterService:
     ) -> AsyncGenerator[cluster_pb2.CopyStateResponse, None]:
         if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
             raise RequestError(
-                Reason.INVALID_ARGUMENT, f"known: a fingerprint has {HASH_BYTES} bytes"
+                Reason.INVALID_ARGUMENT, f"known: each fingerprint must be {HASH_BYTES} bytes"
             )
         read = self._pacer.start()
         async with aclosing(self._backend.copy_state(frozenset(request.known))) as parts:
@@ -77,7 +73,7 @@ class ClusterService:
 
 
 def check_address(field: str, address: str) -> None:
-    """Refuses what is no host:port; whether someone listens there is found out by dialling."""
+    """Validate the host:port syntax. Reachability is checked later, by connecting."""
     try:
         addresses.parse(address)
     except ValueError as error:

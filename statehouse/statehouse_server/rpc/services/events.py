@@ -1,25 +1,21 @@
-"""Reads events in batches and encodes them, for replays and followers."""
+"""Reads and encodes events in batches, for replays and watchers."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits
+from statehouse_server.core.model import Event
+from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.filtering import without_reads_of_others
+from statehouse_server.rpc.backend import StateView
+from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire.events import event_field, replay_response
 from statehouse_server.rpc.wire.previews import cut_event
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
-
-    from statehouse_server.core.model import Event
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import StateView
-    from statehouse_server.rpc.backpressure.scheduler import Pacer
-
 _WINDOW_COMMITS = 16_384
-"""How many commits are searched before the client hears of progress."""
+"""How many commits are scanned between progress reports to the client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +32,13 @@ class EventScope:
     with_reads: bool = False
     with_before: bool = False
     preview_bytes: int | None = None
-    """Longer values are cut; None: none."""
+    """Longer values are truncated. None disables truncation."""
     complete: bool = False
     """Fails if anything in scope was trimmed, instead of leaving it out."""
     follows: bool = False
-    """The reader has seen all before, and so also sees how an earlier life of the agent ended."""
+    """The reader has seen all earlier events, so it also gets the end of an earlier generation."""
     caller: Caller | None = None
-    """Gets only what it may read of `with_reads`; None: anybody gets all of it."""
+    """Filters `with_reads` by this caller's permissions. None disables filtering."""
 
     @property
     def is_indexed(self) -> bool:
@@ -50,12 +46,12 @@ class EventScope:
         return bool(self.agent_id) and not (self.prefix or self.run_id or self.caused_by)
 
     def events(
-        self, view: StateView, start: int, end: int, at_once: int, *, newest_first: bool = False
+        self, view: StateView, start: int, end: int, batch_size: int, *, newest_first: bool = False
     ) -> Iterator[Event | None]:
         """The events from start to end, inclusive, read `at_once` at a time."""
         if self.proof_only:
             return view.links(start, end)
-        found = view.events(
+        events = view.events(
             self.namespace,
             self.agent_id,
             start,
@@ -69,14 +65,14 @@ class EventScope:
             with_before=self.with_before,
             complete=self.complete,
             follows=self.follows,
-            read_ahead=at_once,
+            read_ahead=batch_size,
         )
-        caller, most = self.caller, self.preview_bytes
+        caller, max_bytes = self.caller, self.preview_bytes
         if caller is not None:
-            found = (event and without_reads_of_others(event, caller) for event in found)
-        if most is None:
-            return found
-        return (None if event is None else cut_event(event, most) for event in found)
+            events = (event and without_reads_of_others(event, caller) for event in events)
+        if max_bytes is None:
+            return events
+        return (None if event is None else cut_event(event, max_bytes) for event in events)
 
 
 class EventReader:
@@ -92,7 +88,7 @@ class EventReader:
         """The number of events in the batch."""
 
     async def batch(
-        self, view: StateView, start: int, end: int, at_once: int
+        self, view: StateView, start: int, end: int, batch_size: int
     ) -> AsyncGenerator[bytes, None]:
         """Yields encoded ReplayResponses with up to `at_once` events, then sets `through`.
 
@@ -106,8 +102,8 @@ class EventReader:
         try:
             while not await self._turns.resume():
                 yield replay_response([], start - 1)
-            batch = _Batch(at_once)
-            for event in self._scope.events(view, start, end, at_once):
+            batch = _Batch(batch_size)
+            for event in self._scope.events(view, start, end, batch_size):
                 is_full = batch.add(event) if event is not None else batch.is_nearly_full()
                 if is_full:
                     break
@@ -128,10 +124,10 @@ class EventReader:
 class _Batch:
     """Events encoded as fields of messages."""
 
-    def __init__(self, at_once: int) -> None:
+    def __init__(self, batch_size: int) -> None:
         self.count = 0
         self.through = 0
-        self._at_once = at_once
+        self._batch_size = batch_size
         self._messages: list[bytes] = []
         self._fields: list[bytes] = []
         self._field_bytes = 0
@@ -149,10 +145,10 @@ class _Batch:
             or len(self._fields) >= limits.CHUNK_ROWS_MAX
         ):
             self._close_message()
-        return self.count == self._at_once or self._total_bytes >= limits.READ_AHEAD_BYTES_MAX
+        return self.count == self._batch_size or self._total_bytes >= limits.READ_AHEAD_BYTES_MAX
 
     def is_nearly_full(self) -> bool:
-        """Whether to stop here, where the store has read nothing ahead."""
+        """Whether to stop at this point, where the store has not read ahead."""
         return self._total_bytes + self._field_bytes >= limits.READ_AHEAD_BYTES_MAX // 2
 
     def messages(self) -> list[bytes]:

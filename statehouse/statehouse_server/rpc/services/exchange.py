@@ -1,18 +1,19 @@
 """Implements StateService/Exchange: a client's commits and reads share one stream.
 
-This saves the cost of a gRPC call for each. The commits of a message are proposed together, its
-reads share a barrier and a view, and replies that are ready together leave together. Each call
-fails on its own. Beyond EXCHANGE_CALLS_MAX calls under way the stream is not read, so further calls
-wait at the client. There are no deadlines here: the client ignores late replies.
+This avoids the cost of one gRPC call each. The commits in a message are proposed together, its
+reads share a barrier and a view, and replies are batched. Each call succeeds or fails
+independently. With EXCHANGE_CALLS_MAX calls in flight, the stream is no longer read, so further
+calls wait at the client. Calls have no server-side deadline: the client ignores late replies.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
@@ -20,28 +21,22 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.core.model import Committed, Submission
+from statehouse_server.rpc.auth.authentication import AccessController
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.requirements import reveals_agent
+from statehouse_server.rpc.backend import CommitCallback, StateView
 from statehouse_server.rpc.backpressure.replies import Replies
+from statehouse_server.rpc.backpressure.request_budget import Inbox
+from statehouse_server.rpc.backpressure.response_budget import Outbox
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
 from statehouse_server.rpc.handlers import Context, counted, failure_of, refuse
 from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.services.point_reads import is_stale
-from statehouse_server.rpc.services.reads import view_key
+from statehouse_server.rpc.services.reads import Reads, view_key
 from statehouse_server.rpc.services.state import submission
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterable, Iterator, Sequence
-
-    from statehouse_server.core.model import Committed, Submission
-    from statehouse_server.rpc.auth.authentication import AccessController
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import CommitCallback, StateView
-    from statehouse_server.rpc.backpressure.request_budget import Inbox
-    from statehouse_server.rpc.backpressure.response_budget import Outbox
-    from statehouse_server.rpc.services.reads import Reads
 
 _METHODS = methods(STATE_SERVICE)
 _EXCHANGE = _METHODS["Exchange"]
@@ -51,7 +46,7 @@ _METHOD_OF = {
     "get_many": _METHODS["GetMany"],
     None: _EXCHANGE,
 }
-"""What a call asks for; None: this node does not know it."""
+"""The method of each kind of call. None stands for a kind that this node does not know."""
 
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
@@ -62,8 +57,8 @@ _UNSENT_BYTES_MAX = limits.MESSAGE_BYTES_MAX
 _TAKE_S_MAX = 0.02
 """How long the calls of one message are decoded before other calls get the event loop."""
 
-_EXCESS_S, _EXCESS_S_MAX = 0.01, 1.0
-"""How long a stream is not read for each call beyond a quota, and at most."""
+_QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
+"""How long reading pauses for each call that exceeds a quota, and the maximum pause."""
 
 
 class _Read(NamedTuple):
@@ -135,15 +130,15 @@ class _Stream:
         count = reads.backend.counts.of_method
         self._counts = {kind: count(method.path) for kind, method in _METHOD_OF.items()}
         self._replies = Replies(outbox, self._counts["commit"].end_all)
-        self._under_way = 0
-        self._excess = 0
-        """Calls of the last message that were refused by a quota."""
+        self._in_flight = 0
+        self._over_quota = 0
+        """The number of calls in the last message that exceeded a quota."""
         self._failure: RequestError | None = None
         self._has_replies = asyncio.Event()
-        self._has_room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._reading = asyncio.create_task(self._read())
         self._reading.add_done_callback(lambda _: self._has_replies.set())
-        self._reads_under_way: set[asyncio.Task[None]] = set()
+        self._read_tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self) -> None:
         """Serves calls until the client sends no more or `end` is called."""
@@ -154,12 +149,12 @@ class _Stream:
         except TimeoutError:
             self._failure = RequestError(
                 Reason.DEADLINE_EXCEEDED,
-                "Exchange: the client reads no replies; start a new stream",
+                "Exchange: the client is not reading its replies; start a new stream",
             )
         finally:
             self._replies.close()
             self._reading.cancel()
-            for task in self._reads_under_way:
+            for task in self._read_tasks:
                 task.cancel()
         if self._failure is not None:
             await refuse(self._context, self._failure)
@@ -182,9 +177,12 @@ class _Stream:
                 rest = iter(_calls_of(payload))
                 while self._take(rest, started_s):
                     await asyncio.sleep(0)
-                if self._excess:
-                    # A refusal costs nearly as much as an answer, so each one adds to the wait.
-                    pause_s, self._excess = min(self._excess * _EXCESS_S, _EXCESS_S_MAX), 0
+                if self._over_quota:
+                    # An error costs nearly as much as a response, so each adds to the pause.
+                    pause_s, self._over_quota = (
+                        min(self._over_quota * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX),
+                        0,
+                    )
                     await asyncio.sleep(pause_s)
                 # The next message may never come, and this one may take megabytes.
                 del payload, rest
@@ -196,19 +194,19 @@ class _Stream:
             return
 
     async def _next_request(self) -> Any:
-        """What the client sends next, read only when there is room: it may take megabytes."""
+        """Read the next message, which may be megabytes, once there is capacity for it."""
         while (
-            self._under_way >= limits.EXCHANGE_CALLS_MAX
+            self._in_flight >= limits.EXCHANGE_CALLS_MAX
             or self._replies.size_bytes > _UNSENT_BYTES_MAX
         ):
-            self._has_room.clear()
-            await self._has_room.wait()
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         if self._outbox.unsent_bytes > limits.UNSENT_BYTES_MAX:
             await self._outbox.room()
         return await self._context.read()
 
     def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
-        """Starts calls, for 20 ms at most; returns whether others may be left."""
+        """Start calls for up to 20 ms. Returns whether any may be left."""
         now_s = asyncio.get_running_loop().time
         stop_at_s, is_late = now_s() + _TAKE_S_MAX, False
         commits: list[tuple[Submission, CommitCallback]] = []
@@ -216,14 +214,14 @@ class _Stream:
         complete, backend = self._complete, self._reads.backend
         for encoded in calls:
             is_late = now_s() > stop_at_s
-            self._under_way += 1
+            self._in_flight += 1
             kind, call_id = None, 0
             try:
                 call = decoded(state_pb2.Call, encoded)
                 kind, call_id = call.WhichOneof("call"), call.id
                 if kind == "commit":
-                    made = submission(call.commit, backend, self._caller)
-                    commits.append((made, partial(complete, call_id, started_s)))
+                    submitted = submission(call.commit, backend, self._caller)
+                    commits.append((submitted, partial(complete, call_id, started_s)))
                 else:
                     if self._caller.is_restricted:
                         self._caller.spend_read()
@@ -246,8 +244,8 @@ class _Stream:
     def _start_reads(self, reads: Sequence[_Read]) -> None:
         """Starts reads that may share a view."""
         task = asyncio.create_task(self._run_reads(reads))
-        self._reads_under_way.add(task)
-        task.add_done_callback(self._reads_under_way.discard)
+        self._read_tasks.add(task)
+        task.add_done_callback(self._read_tasks.discard)
 
     async def _run_reads(self, reads: Sequence[_Read]) -> None:
         first = reads[0].request
@@ -270,8 +268,8 @@ class _Stream:
                     await asyncio.sleep(0)
                     pause_at_s = now_s() + TURN_S
                 while self._replies.size_bytes > _UNSENT_BYTES_MAX:
-                    self._has_room.clear()
-                    await self._has_room.wait()
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
         finally:
             view.close()
 
@@ -286,7 +284,7 @@ class _Stream:
             if is_alone:
                 await self._reads.prove(view, read.request)
             elif not self._reads.prove_soon(view, read.request):
-                # The others do not wait until its agent has been looked through.
+                # Retry it separately, so that the others do not wait for its verification.
                 self._start_reads([read])
                 return
             if read.kind == "get":
@@ -310,7 +308,7 @@ class _Stream:
 
     def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
         failure = failure_of(_METHOD_OF[kind], error)
-        self._excess += failure.retry_after_ms > 0
+        self._over_quota += failure.retry_after_ms > 0
         code = status_codes.CODES[failure.reason]
         self._counts[kind].end(code.name, started_s)
         details = status_codes.details_message(failure)
@@ -318,7 +316,7 @@ class _Stream:
         self._send(state_pb2.ExchangeResponse(replies=[reply]))
 
     def _send(self, response: state_pb2.ExchangeResponse) -> int:
-        """Sends it later; returns its size."""
+        """Queue a response, and return its size."""
         encoded = response.SerializeToString()
         self._replies.add(encoded)
         self._has_replies.set()
@@ -327,14 +325,14 @@ class _Stream:
     async def _write(self, deadline: asyncio.Timeout) -> None:
         while True:
             while not self._replies:
-                if self._reading.done() and not self._under_way:
+                if self._reading.done() and not self._in_flight:
                     return
                 self._has_replies.clear()
                 await self._has_replies.wait()
             message, count = self._replies.next_message()
             await self._outbox.write(self._context, message, deadline)
-            self._under_way -= count
-            self._has_room.set()
+            self._in_flight -= count
+            self._has_capacity.set()
 
 
 def _calls_of(payload: bytes) -> Sequence[bytes]:
@@ -351,7 +349,7 @@ def _calls_of(payload: bytes) -> Sequence[bytes]:
 
 
 def _id_of(call: bytes) -> int:
-    """The id of a call that may be malformed; 0 if it cannot be told."""
+    """The ID of a possibly malformed call, or 0 if it cannot be decoded."""
     with suppress(Exception):  # protobuf raises several types for invalid bytes
         return state_pb2.CallId.FromString(call).id
     return 0

@@ -5,49 +5,44 @@ Each call uses one view, and its response names the commit_ts of that view.
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
+from statehouse_server.core.apply.retention.trimming import Trimmed
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.query_results import (
+    CursorRow,
+    DiffRow,
+    ErasureRow,
+    ExplainedCommit,
+    KeyBlame,
+    LabelRow,
+    VersionRow,
+)
 from statehouse_server.core.system_records import Erasure
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import hide
+from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import at_most
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.wire import history
 from statehouse_server.rpc.wire.previews import cut_difference, cut_event, cut_rows, cut_version
 from statehouse_server.rpc.wire.system_records import rule_from_wire, rule_to_wire
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
-
-    from statehouse_server.core.apply.retention.trimming import Trimmed
-    from statehouse_server.core.query_results import (
-        CursorRow,
-        DiffRow,
-        ErasureRow,
-        ExplainedCommit,
-        KeyBlame,
-        LabelRow,
-        VersionRow,
-    )
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import StateView
-    from statehouse_server.rpc.services.reads import Reads
-
 _FORKS_MAX = 1000
 _EXPLAINED_DEFAULT = 1000
 _INPUT_BYTES_MAX = 256
-"""How much an explanation shows of each value that led to the explained one."""
+"""The number of bytes shown of each input to the explained value."""
 
 
 class HistoryService:
@@ -108,7 +103,7 @@ class HistoryService:
             if request.HasField("end"):
                 end = points.range_end(request.end, view, scope)
             if request.HasField("verified"):
-                # Any version may be asked for, so the whole agent is proven, as for a list.
+                # Any version may be returned, so verify the whole agent, as for a listing.
                 agent = state_pb2.ListKeysRequest(
                     namespace=names[0], agent_id=names[1], verified=request.verified
                 )
@@ -140,8 +135,8 @@ class HistoryService:
                 keys = [history.diff_to_wire(row) for row in rows]
                 return history_pb2.DiffResponse(keys=keys, a=a, b=b, served_at=view.commit_ts)
 
-            found = view.diff(*names, a, other, b, request.prefix)
-            rows = cut_rows(found, cut_difference, request)
+            differences = view.diff(*names, a, other, b, request.prefix)
+            rows = cut_rows(differences, cut_difference, request)
             async for message in self._reads.stream(rows, history.diff_bytes, build):
                 yield message
 
@@ -167,7 +162,7 @@ class HistoryService:
         names = request.namespace, request.agent_id, request.key
         validation.check_names(*names)
         if request.version and request.HasField("at"):
-            raise RequestError(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+            raise RequestError(Reason.INVALID_ARGUMENT, "version and at are mutually exclusive")
         left = _explained_limit(request.limit)
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
@@ -175,12 +170,12 @@ class HistoryService:
 
             def build(rows: list[ExplainedCommit]) -> history_pb2.ExplainResponse:
                 nonlocal left
-                shown = [_with_inputs_cut(row, request.key) for row in rows[:left]]
-                left -= len(shown)
-                commits = [history.explained_to_wire(row) for row in shown]
+                included = [_with_inputs_cut(row, request.key) for row in rows[:left]]
+                left -= len(included)
+                commits = [history.explained_to_wire(row) for row in included]
                 for commit in commits if caller.is_restricted else ():
                     hide(commit, caller)
-                truncated = len(shown) < len(rows)
+                truncated = len(included) < len(rows)
                 return history_pb2.ExplainResponse(
                     commits=commits, truncated=truncated, served_at=at
                 )
@@ -199,8 +194,8 @@ class HistoryService:
         validation.check_scope(*names, "")
         async with self._reads.view(request, request.at) as view:
             at = self._reads.resolve(view, request, "at", LabelScope(*names))
-            ancestry, found = view.lineage(*names, at), view.forks(*names, _FORKS_MAX)
-            forks = [row for row in found if caller.sees(request.namespace, row.agent_id)]
+            ancestry, all_forks = view.lineage(*names, at), view.forks(*names, _FORKS_MAX)
+            forks = [row for row in all_forks if caller.sees(request.namespace, row.agent_id)]
             return history_pb2.LineageResponse(
                 ancestry=[history.fork_to_wire(row) for row in ancestry],
                 forks=[history.fork_to_wire(row) for row in forks],
@@ -218,7 +213,7 @@ class HistoryService:
         async with self._reads.view(request) as view:
             row = view.cursor(request.namespace, request.name)
             if row is not None and row.exists and not caller.sees(request.namespace, row.agent_id):
-                # The refusal must not name the agent.
+                # The error must not reveal the agent's name.
                 caller.require_read(request.namespace, "")
             return history_pb2.GetCursorResponse(
                 cursor=history.cursor_to_wire(request.name, row), served_at=view.commit_ts
@@ -258,8 +253,8 @@ class HistoryService:
         async with self._reads.view(request) as view:
 
             def build(rows: list[Trimmed]) -> history_pb2.PreviewRuleResponse:
-                facts = {} if not rows else asdict(rows[-1])
-                return history_pb2.PreviewRuleResponse(**facts, served_at=view.commit_ts)
+                fields = {} if not rows else asdict(rows[-1])
+                return history_pb2.PreviewRuleResponse(**fields, served_at=view.commit_ts)
 
             rule, now_us = rule_from_wire(request.rule), self._reads.now_us()
             rows = view.retention.preview(request.namespace, rule, now_us)
@@ -322,9 +317,9 @@ def _versions(
 ) -> Iterator[VersionRow | None]:
     names, after = (request.namespace, request.agent_id, request.key), request.after_version
     known, last = None, end
-    with suppress(RequestError):  # It may be trimmed: then all versions are looked through.
+    with suppress(RequestError):  # If it was trimmed, scan all versions.
         known = view.get_version(*names, after, end) if after else None
-    # The commit of that version may have made others, too: it belongs to the range.
+    # That version's commit may have written other versions too, so include it in the range.
     if known is not None and request.newest_first:
         end = min(end, known.commit_ts)
     elif known is not None:
@@ -342,14 +337,14 @@ def _check_verify(request: history_pb2.VerifyRequest) -> None:
         if request.namespace:
             raise RequestError(
                 Reason.INVALID_ARGUMENT,
-                "agent_id is empty; name an agent of the namespace, or leave out both for all",
+                "agent_id is empty; name an agent, or omit the namespace too to verify everything",
             )
         return
     validation.check_scope(request.namespace, request.agent_id, "")
     if request.after:
         raise RequestError(
             Reason.INVALID_ARGUMENT,
-            "after and an agent exclude each other: an agent's events are checked from the first",
+            "after and agent_id are mutually exclusive: an agent is verified from its first event",
         )
 
 

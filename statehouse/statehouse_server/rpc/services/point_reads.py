@@ -1,22 +1,18 @@
-"""Answers reads of named keys from a view. Pure."""
+"""Serves Get and GetMany from a view."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.model import Record
+from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import cut_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from statehouse_server.core.model import Record
-    from statehouse_server.rpc.backend import StateView
 
 _MESSAGE_OVERHEAD_BYTES = 64 * 1024
 _STALE = common_pb2.CONSISTENCY_STALE
@@ -24,7 +20,7 @@ _CONSISTENCIES = (common_pb2.CONSISTENCY_LINEARIZABLE, _STALE)
 
 
 def is_stale(consistency: int) -> bool:
-    """Whether the request accepts stale state; refuses unknown consistencies."""
+    """Whether the request accepts a stale read. Rejects an unknown consistency level."""
     if consistency not in _CONSISTENCIES:
         raise RequestError(
             Reason.INVALID_ARGUMENT,
@@ -34,16 +30,16 @@ def is_stale(consistency: int) -> bool:
 
 
 def check_get(request: state_pb2.GetRequest) -> None:
-    """Refuses invalid names, and a version together with a point."""
+    """Reject invalid names, and a request with both `version` and `at`."""
     validation.check_names(request.namespace, request.agent_id, request.key)
     if request.version and request.HasField("at"):
-        raise RequestError(Reason.INVALID_ARGUMENT, "version and at exclude each other")
+        raise RequestError(Reason.INVALID_ARGUMENT, "version and at are mutually exclusive")
 
 
 def get(
     view: StateView, request: state_pb2.GetRequest, now_us: points.NowUs
 ) -> state_pb2.GetResponse:
-    """Answers a checked request."""
+    """Serve a validated request."""
     response = state_pb2.GetResponse()
     fill_get(response, view, request, now_us)
     return response
@@ -55,7 +51,7 @@ def fill_get(
     request: state_pb2.GetRequest,
     now_us: points.NowUs,
 ) -> None:
-    """Answers a checked request in `response`, an empty message."""
+    """Serve a validated request into the empty message `response`."""
     namespace, agent_id, key = request.namespace, request.agent_id, request.key
     if request.version:
         record: Record | None = view.get_version(namespace, agent_id, key, request.version)
@@ -81,7 +77,7 @@ def _at(
 
 
 def check_get_many(request: state_pb2.GetManyRequest) -> None:
-    """Refuses too many keys and invalid names."""
+    """Reject too many keys, and invalid names."""
     count = len(request.keys)
     if count > limits.GET_MANY_KEYS_MAX:
         raise RequestError(
@@ -99,21 +95,21 @@ def fill_get_many(
     request: state_pb2.GetManyRequest,
     now_us: points.NowUs,
 ) -> Iterator[int]:
-    """Answers a checked request in `response`, an empty message; refuses what exceeds one message.
+    """Serve a validated request into the empty message `response`, up to the message size limit.
 
-    Yields its bytes after each key: some take a millisecond, though a preview shows little of them.
+    Yields the size so far after each key, because one key can take a millisecond even as a preview.
     """
     at = _at(view, request, now_us) if request.HasField("at") else None
     response.served_at = view.commit_ts if at is None else at
     if request.HasField("verified"):
         response.verified = True
     size_bytes = 0
-    most = request.preview_bytes if request.HasField("preview_bytes") else None
+    max_bytes = request.preview_bytes if request.HasField("preview_bytes") else None
     ttls_us = _Ttls(view, request.namespace, request.agent_id, at) if request.with_ttl else None
     for key in request.keys:
         record = view.get(request.namespace, request.agent_id, key, at)
-        if record is not None and most is not None:
-            record = cut_record(record, most)
+        if record is not None and max_bytes is not None:
+            record = cut_record(record, max_bytes)
         size_bytes += len(key) * 4 + (0 if record is None else len(record.value))
         _check_bytes(size_bytes)
         filled = response.records.add()
@@ -124,7 +120,7 @@ def fill_get_many(
 
 
 class _Ttls:
-    """Tells for how long an agent's values were written; those a fork inherits do not end."""
+    """Looks up the TTL that an agent's values were written with. Inherited values have none."""
 
     def __init__(self, view: StateView, namespace: str, agent_id: str, at: int | None) -> None:
         self._view = view
@@ -133,7 +129,7 @@ class _Ttls:
         self._by_commit: dict[int, dict[tuple[str, int], int]] = {}
 
     def of(self, record: Record) -> int:
-        """In microseconds; 0: until somebody replaces it."""
+        """The TTL in microseconds, or 0 for none."""
         if record.commit_ts <= self._removed_at:
             return 0  # Inherited, perhaps from an earlier generation of this very name.
         written = self._by_commit.get(record.commit_ts)
@@ -153,10 +149,10 @@ class _Ttls:
 
 
 def _check_bytes(size_bytes: int) -> None:
-    most = limits.MESSAGE_BYTES_MAX - _MESSAGE_OVERHEAD_BYTES
-    if size_bytes > most:
+    max_bytes = limits.MESSAGE_BYTES_MAX - _MESSAGE_OVERHEAD_BYTES
+    if size_bytes > max_bytes:
         raise RequestError(
             Reason.TOO_LARGE,
-            f"the records exceed {most} bytes together; read fewer keys at once",
+            f"the records exceed {max_bytes} bytes together; read fewer keys at once",
             limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
         )

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
-
-if TYPE_CHECKING:
-    from statehouse_proto.v2 import common_pb2
-
-    from statehouse_server.rpc.backend import StateView
+from statehouse_server.rpc.backend import StateView
 
 NowUs = Callable[[], int]
 """Returns UTC microseconds."""
@@ -65,7 +63,7 @@ def range_end(point: common_pb2.Point, view: StateView, scope: LabelScope) -> in
 
 
 def check_reached(commit_ts: int, view: StateView) -> None:
-    """Refuses a commit_ts after the view's own."""
+    """Reject a commit_ts that the view has not reached."""
     _at_commit(commit_ts, view)
 
 
@@ -73,7 +71,7 @@ def _commit_ts(point: common_pb2.Point) -> int:
     if point.WhichOneof("point") is None:
         raise RequestError(
             Reason.INVALID_ARGUMENT,
-            "the point is empty; set commit_ts, time_us or label, or leave the point out",
+            "the point is empty; set commit_ts, time_us or label, or omit the point",
         )
     return point.commit_ts
 
@@ -91,7 +89,7 @@ def _time_us(point: common_pb2.Point) -> int:
     if not 0 <= point.time_us <= _TIME_US_MAX:
         raise RequestError(
             Reason.INVALID_ARGUMENT,
-            f"time_us is {point.time_us}; it must lie between the years 1970 and 9999",
+            f"time_us is {point.time_us}; it must be between the years 1970 and 9999",
         )
     return point.time_us
 
@@ -100,7 +98,7 @@ def _check_past(time_us: int, view: StateView, now_us: NowUs) -> None:
     if time_us > max(now_us(), view.committed_at_us):
         raise RequestError(
             Reason.FUTURE_POINT,
-            f"the time {_shown(time_us)} is in the future; ask for a past one",
+            f"the time {_format_time(time_us)} is in the future; ask for a past one",
         )
 
 
@@ -110,11 +108,11 @@ def _at_time(time_us: int, view: StateView) -> int:
         return view.resolve_time(time_us)
     begins = "nothing is committed yet"
     if first_us is not None:
-        begins = f"history begins at {_shown(first_us)}, with commit_ts 1"
+        begins = f"history begins at {_format_time(first_us)}, with commit_ts 1"
     raise RequestError(
         Reason.BEFORE_BEGINNING,
-        f"the time {_shown(time_us)} is before the first commit: {begins}; "
-        "commit_ts 0 is the empty beginning",
+        f"the time {_format_time(time_us)} is before the first commit: {begins}; "
+        "commit_ts 0 is the empty initial state",
     )
 
 
@@ -136,7 +134,7 @@ def _at_label(name: str, view: StateView, scope: LabelScope) -> int:
 
 
 def _label_names(view: StateView, scope: LabelScope) -> str:
-    """The first labels, in words; stops at the first None, so that it stays short."""
+    """List the first labels for an error message. Stops at the first None, to stay fast."""
     names: list[str] = []
     for row in view.labels(scope.namespace, scope.agent_id):
         if row is None or len(names) == _LABELS_LISTED:
@@ -146,5 +144,5 @@ def _label_names(view: StateView, scope: LabelScope) -> str:
     return f"it has {', '.join(names)}" if names else "it has none"
 
 
-def _shown(time_us: int) -> str:
+def _format_time(time_us: int) -> str:
     return (_EPOCH + timedelta(microseconds=time_us)).isoformat()

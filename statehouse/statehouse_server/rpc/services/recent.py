@@ -1,29 +1,24 @@
-"""Answers what was active last, and how active an agent was, for people who look on."""
+"""Serves activity summaries for dashboards: recent agents, recent runs and histograms."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from statehouse_proto.v2 import history_pb2
 
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.query_results import NextPage
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import hide_author
+from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.wire import state
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Iterator
-
-    from statehouse_server.core.query_results import ActiveAgent, ActiveRun
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import StateView
-    from statehouse_server.rpc.services.reads import Reads
 
 _LIMIT_DEFAULT = 50
 _LIMIT_MAX = 1000
@@ -32,7 +27,7 @@ _COUNTED_AT_ONCE = 64
 
 
 class RecentActivity:
-    """The part of HistoryService that tells of activity."""
+    """The activity methods of HistoryService."""
 
     def __init__(self, reads: Reads) -> None:
         self._reads = reads
@@ -43,18 +38,18 @@ class RecentActivity:
         if not 1 <= request.columns <= _COLUMNS_MAX:
             raise RequestError(
                 Reason.INVALID_ARGUMENT,
-                f"columns is {request.columns}; it must lie between 1 and {_COLUMNS_MAX}",
+                f"columns is {request.columns}; it must be between 1 and {_COLUMNS_MAX}",
             )
         async with self._reads.view(request, request.start, request.end) as view:
             response = history_pb2.ActivityResponse(served_at=view.commit_ts)
-            marks = _columns(view, request, response)
-            response.points.extend(marks)
+            boundaries = _columns(view, request, response)
+            response.points.extend(boundaries)
             before = -1
-            for place, count in enumerate(view.activity.counts(*names, marks)):
-                if place:
+            for index, count in enumerate(view.activity.counts(*names, boundaries)):
+                if index:
                     response.counts.append(count - before)
                 before = response.events = count
-                if place % _COUNTED_AT_ONCE == 0:
+                if index % _COUNTED_AT_ONCE == 0:
                     await asyncio.sleep(0)
             return response
 
@@ -103,8 +98,8 @@ class RecentActivity:
             if request.agent_id or caller.sees(request.namespace, ""):
                 rows = view.activity.runs(*names, before, limit)
             else:
-                found = view.activity.runs(*names, before, _LIMIT_MAX)
-                rows = _seen_runs(found, partial(caller.sees, request.namespace), limit)
+                runs = view.activity.runs(*names, before, _LIMIT_MAX)
+                rows = _visible_runs(runs, partial(caller.sees, request.namespace), limit)
             async for message in self._reads.stream(rows, _run_bytes, build):
                 yield message
 
@@ -112,7 +107,7 @@ class RecentActivity:
 def _columns(
     view: StateView, request: history_pb2.ActivityRequest, response: history_pb2.ActivityResponse
 ) -> list[int]:
-    """The last commit_ts before each column, and of the last one; notes both ends in time."""
+    """Return the commit_ts boundaries of the columns, and set the response's time range."""
     names = request.namespace, request.agent_id
     scope = LabelScope(*names)
     last = view.commit_ts
@@ -128,13 +123,13 @@ def _columns(
     begin, end = view.event(min(first, view.commit_ts)), view.event(max(last, 1))
     if begin is None or end is None or first > last + 1:
         return []
-    # For times that were asked about, the columns are those times, whatever was committed then.
+    # Explicitly requested times take precedence over the times of the commits.
     start_us = request.start.time_us or begin.committed_at_us
     end_us = max(request.end.time_us or end.committed_at_us, start_us)
     response.start_us, response.end_us = start_us, end_us
     width_us, count = end_us - start_us, request.columns
-    inner = [view.resolve_time(start_us + width_us * one // count) for one in range(1, count)]
-    return [first - 1, *(min(max(one, first - 1), last) for one in inner), last]
+    inner = [view.resolve_time(start_us + width_us * column // count) for column in range(1, count)]
+    return [first - 1, *(min(max(boundary, first - 1), last) for boundary in inner), last]
 
 
 def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:
@@ -142,11 +137,11 @@ def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:
     return min(before or newest, newest), min(limit or _LIMIT_DEFAULT, _LIMIT_MAX)
 
 
-def _seen_runs(
-    found: Iterator[ActiveRun | NextPage | None], sees: Callable[[str], bool], limit: int
+def _visible_runs(
+    runs: Iterator[ActiveRun | NextPage | None], sees: Callable[[str], bool], limit: int
 ) -> Iterator[ActiveRun | NextPage | None]:
-    """The first `limit` runs that wrote to an agent whom the caller may read."""
-    for row in found:
+    """The first `limit` runs that wrote to an agent that the caller may read."""
+    for row in runs:
         if row is None or isinstance(row, NextPage):
             yield row
         elif not any(map(sees, row.agents)):
@@ -170,10 +165,13 @@ def _fill_run(
     message: history_pb2.RecentRun, row: ActiveRun, namespace: str, caller: Caller
 ) -> None:
     message.run_id = row.run_id
-    for shown, event in ((message.first, row.first), (message.last, row.last)):
-        state.fill_event(shown, event)
-        if not any(caller.sees(one.namespace, one.agent_id) for one in event.body.operations):
-            hide_author(shown)
+    for target, event in ((message.first, row.first), (message.last, row.last)):
+        state.fill_event(target, event)
+        if not any(
+            caller.sees(operation.namespace, operation.agent_id)
+            for operation in event.body.operations
+        ):
+            hide_author(target)
     message.agents.extend([agent for agent in row.agents if caller.sees(namespace, agent)])
 
 

@@ -1,33 +1,28 @@
-"""Answers Replay: a range of events, then, for a follower, each new one."""
+"""Serves Replay: a range of events and then, for a watcher, each new one."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+from statehouse_proto.v2 import access_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.system_records import access
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S
 from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.rpc.wire.events import replay_response
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from statehouse_proto.v2 import access_pb2, state_pb2
-
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import StateView
-    from statehouse_server.rpc.services.reads import Reads
-    from statehouse_server.rpc.services.watch import WatchHub
-
-_MARK_INTERVAL_S = 0.25
-"""How often a client hears of progress, at most, while the search finds nothing."""
+_PROGRESS_INTERVAL_S = 0.25
+"""The minimum interval between progress reports while the scan finds nothing."""
 
 _COUNTED_AT_ONCE = 256
 
@@ -35,15 +30,15 @@ _COUNTED_AT_ONCE = 256
 class Replays:
     """The replays of one node."""
 
-    def __init__(self, reads: Reads, followers: WatchHub) -> None:
+    def __init__(self, reads: Reads, watchers: WatchHub) -> None:
         self._reads = reads
-        self._followers = followers
+        self._watchers = watchers
 
     async def replay(
         self, request: state_pb2.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         """Yields encoded ReplayResponses; the last one of a range names its end."""
-        scope, stale = _checked(request), is_stale(request.consistency)
+        scope, stale = _scope_of(request), is_stale(request.consistency)
         if request.with_reads and caller.is_restricted:
             # Even if the caller may read everything now: that may change while it follows.
             scope = replace(scope, caller=caller)
@@ -54,7 +49,7 @@ class Replays:
         try:
             start, end = _range(request, view)
             if request.follow and not stale:
-                # A follower continues after its last event, which this cluster must have.
+                # A watcher resumes after its last event, which this cluster must have.
                 points.check_reached(start - 1, view)
             if (
                 request.follow
@@ -64,19 +59,19 @@ class Replays:
                 # In a fork, the reader may still be among the inherited events.
                 scope = replace(scope, follows=True)
             if request.last:
-                async for found in self._start_of_last(scope, view, start, end, request.last):
-                    if found is None:
+                async for first in self._start_of_last(scope, view, start, end, request.last):
+                    if first is None:
                         yield replay_response([], start - 1)
                     else:
-                        start = found
-            async for message in self._stretch(scope, view, start, end, request.limit):
+                        start = first
+            async for message in self._stream_range(scope, view, start, end, request.limit):
                 yield message
         finally:
             view.close()
         if not request.follow:
             return
         through = max(start - 1, end)
-        async for message in self._followers.follow(scope, through, applied=end, stale=stale):
+        async for message in self._watchers.follow(scope, through, applied=end, stale=stale):
             yield message
 
     async def replay_access(
@@ -86,15 +81,15 @@ class Replays:
         async with self._reads.view(request, request.start, request.end) as view:
             start, end = _range(request, view)
             scope = EventScope(access.NAMESPACE, access.AGENT)
-            async for message in self._stretch(scope, view, start, end, 0):
+            async for message in self._stream_range(scope, view, start, end, 0):
                 yield message
 
     async def _wait_for_agent(
         self, request: state_pb2.ReplayRequest, scope: EventScope, stale: bool
     ) -> AsyncGenerator[bytes, None]:
-        """Returns once the agent has been written to: one that begins as a fork has a past to send.
+        """Wait until the agent exists. If it is created as a fork, it has history to send.
 
-        Until then the client hears that it has got as far as where it wants to start.
+        Until then, report progress up to the requested start.
         """
         names = request.namespace, request.agent_id
         async with self._reads.view(request, request.start) as view:
@@ -105,9 +100,9 @@ class Replays:
                 points.check_reached(start - 1, view)
         yield replay_response([], start - 1)
         # The first write may lie outside the prefix.
-        news = self._followers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
-        async with aclosing(news):
-            async for _ in news:
+        updates = self._watchers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
+        async with aclosing(updates):
+            async for _ in updates:
                 with await self._reads.backend.view(stale=True) as view:
                     if view.has_agent(*names):
                         return
@@ -122,13 +117,13 @@ class Replays:
         """
         turns, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
         seen = 0
-        # A search may read many events for each that it finds; others find all that they read.
-        at_once = min(count, _COUNTED_AT_ONCE) if scope.is_indexed else _COUNTED_AT_ONCE
+        # A scan may read many events for each match; an index lookup reads only matches.
+        batch_size = min(count, _COUNTED_AT_ONCE) if scope.is_indexed else _COUNTED_AT_ONCE
         try:
             while not await turns.resume():
                 yield None
             quiet_at_s = now_s() + QUIET_S
-            for event in scope.events(view, start, end, at_once, newest_first=True):
+            for event in scope.events(view, start, end, batch_size, newest_first=True):
                 seen += event is not None
                 if event is not None and seen == count:
                     turns.pause()
@@ -145,34 +140,36 @@ class Replays:
         finally:
             turns.pause()
 
-    async def _stretch(
+    async def _stream_range(
         self, scope: EventScope, view: StateView, start: int, end: int, limit: int
     ) -> AsyncGenerator[bytes, None]:
-        """The events of [start, end], at most `limit`; names `end` at last if it got there."""
+        """Stream at most `limit` events of [start, end]. Finally report `end`, if reached."""
         now_s = self._reads.pacer.now_s
         reader = EventReader(scope, self._reads.pacer)
         sent_at_s, sent_through, left = now_s(), -1, limit
         # The first events come soon; later batches are larger, which costs less for each event.
-        at_once = limits.CHUNK_ROWS_MAX
+        batch_size = limits.CHUNK_ROWS_MAX
         while start <= end:
-            async for message in reader.batch(view, start, end, min(left or at_once, at_once)):
+            async for message in reader.batch(
+                view, start, end, min(left or batch_size, batch_size)
+            ):
                 yield message
                 sent_at_s = now_s()
             if reader.count:
                 sent_through = reader.through
-            elif now_s() - sent_at_s >= _MARK_INTERVAL_S:
+            elif now_s() - sent_at_s >= _PROGRESS_INTERVAL_S:
                 yield replay_response([], reader.through)
                 sent_at_s, sent_through = now_s(), reader.through
             if limit and reader.count == left:
                 return
             left -= reader.count if limit else 0
             start = reader.through + 1
-            at_once = min(2 * at_once, limits.READ_AHEAD_EVENTS_MAX)
+            batch_size = min(2 * batch_size, limits.READ_AHEAD_EVENTS_MAX)
         if sent_through != end:
             yield replay_response([], end)
 
 
-def _checked(request: state_pb2.ReplayRequest) -> EventScope:
+def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
     if request.agent_id:
         validation.check_scope(request.namespace, request.agent_id, request.prefix)
     elif request.namespace:
@@ -181,7 +178,7 @@ def _checked(request: state_pb2.ReplayRequest) -> EventScope:
         validation.check_name(request.prefix, "prefix")
     _check_filters(request)
     if request.last and request.limit:
-        raise _invalid("last and limit exclude each other: leave out one")
+        raise _invalid("last and limit are mutually exclusive")
     return EventScope(
         request.namespace or None,
         request.agent_id or None,
@@ -199,23 +196,23 @@ def _checked(request: state_pb2.ReplayRequest) -> EventScope:
 
 def _check_filters(request: state_pb2.ReplayRequest) -> None:
     if request.run_id and request.caused_by:
-        raise _invalid("run_id and caused_by exclude each other: leave out one")
+        raise _invalid("run_id and caused_by are mutually exclusive")
     if request.run_id and not request.namespace:
-        raise _invalid("a run's events need the namespace: name it")
+        raise _invalid("run_id requires a namespace")
     if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
-        raise _invalid("a proof needs whole values: leave out preview_bytes")
+        raise _invalid("a proof needs whole values: omit preview_bytes")
     narrowed = request.namespace or request.prefix or request.caused_by or request.last
     if request.proof_only and (narrowed or request.follow):
         raise _invalid(
-            "proof_only covers all events: leave out the namespace, the agent, prefix, run_id, "
+            "proof_only covers all events: omit the namespace, the agent, prefix, run_id, "
             "caused_by, last and follow"
         )
     if not request.follow:
         return
     if request.HasField("end") or request.limit:
-        raise _invalid("follow has no end: leave out end and limit")
+        raise _invalid("follow has no end: omit end and limit")
     if request.run_id or request.caused_by:
-        raise _invalid("run_id and caused_by cannot be followed: leave out follow")
+        raise _invalid("run_id and caused_by cannot be followed: omit follow")
 
 
 def _range(

@@ -5,32 +5,25 @@ Each read uses one view, and its response names the commit_ts of that view.
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Submission
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.core.model import Record, Submission
+from statehouse_server.core.query_results import AgentRow, HeldLease
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.services import point_reads, queries
 from statehouse_server.rpc.services.points import LabelScope
 from statehouse_server.rpc.services.queries import FoundRecord, page_of
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.wire import commits, state
 from statehouse_server.rpc.wire.previews import cut_record, cut_rows
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
-
-    from statehouse_server.core.model import Record
-    from statehouse_server.core.query_results import AgentRow, HeldLease
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import Backend, StateView
-    from statehouse_server.rpc.services.reads import Reads
-    from statehouse_server.rpc.services.replay import Replays
-
 
 _WAIT_MS_MAX = 30_000
 """Shorter than any call may last."""
@@ -51,7 +44,7 @@ class StateService:
     ) -> state_pb2.CommitResponse:
         backend = self._reads.backend
         committing = backend.commit(submission(request, backend, caller))
-        # Large commits wait in a queue whose bytes are bounded: none may wait here, too.
+        # The commit queue is bounded in bytes, so do not keep a second copy here.
         del request
         committed = await committing
         return commits.committed_to_wire(committed)
@@ -83,8 +76,8 @@ class StateService:
                 return state_pb2.ListKeysResponse(keys=keys, served_at=at, verified=verified)
 
             page, verified = request.page, request.HasField("verified")
-            found = view.keys(*names, request.prefix, at, page.after, page.reverse)
-            read, rows = (view, request, [request]), page_of(found, page)
+            matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
+            read, rows = (view, request, [request]), page_of(matches, page)
             async for message in self._reads.stream_proven(*read, rows, len, build):
                 yield message
 
@@ -102,8 +95,8 @@ class StateService:
                 return response
 
             page, verified = request.page, request.HasField("verified")
-            found = view.scan(*names, request.prefix, at, page.after, page.reverse)
-            rows = cut_rows(page_of(found, page), cut_record, request)
+            matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
+            rows = cut_rows(page_of(matches, page), cut_record, request)
             read = view, request, [request]
             async for message in self._reads.stream_proven(*read, rows, _record_bytes, build):
                 yield message
@@ -113,18 +106,20 @@ class StateService:
         points = [query.at for query in request.queries]
         async with self._reads.view(request, request.at, *points) as view:
             at = self._reads.resolve(view, request, "at", LabelScope("", ""))
-            moments = [self._moment(view, query, at) for query in request.queries]
-            told = moments if any(query.HasField("at") for query in request.queries) else ()
+            timestamps = [self._timestamp(view, query, at) for query in request.queries]
+            reported = timestamps if any(query.HasField("at") for query in request.queries) else ()
 
             def build(answers: list[FoundRecord]) -> state_pb2.ReadManyResponse:
-                response = state_pb2.ReadManyResponse(served_at=at, moments=told, verified=verified)
+                response = state_pb2.ReadManyResponse(
+                    served_at=at, moments=reported, verified=verified
+                )
                 for query, key, record in answers:
                     state.fill_record(response.answers.add(query=query).record, key, record)
                 return response
 
             verified = request.HasField("verified")
             rows = cut_rows(
-                queries.answers(view, request.queries, moments), FoundRecord.cut, request
+                queries.results(view, request.queries, timestamps), FoundRecord.cut, request
             )
             read = view, request, request.queries
             async for message in self._reads.stream_proven(
@@ -132,7 +127,7 @@ class StateService:
             ):
                 yield message
 
-    def _moment(self, view: StateView, query: state_pb2.Query, default: int) -> int:
+    def _timestamp(self, view: StateView, query: state_pb2.Query, default: int) -> int:
         """The commit_ts that a query reads."""
         if not query.HasField("at"):
             return default
@@ -156,15 +151,17 @@ class StateService:
 
             page = request.page
             listed = view.removed_agents if request.removed else view.agents
-            found: Iterator[AgentRow | None] = listed(
+            candidates: Iterator[AgentRow | None] = listed(
                 request.namespace, request.prefix, page.after, page.reverse
             )
             if not caller.sees(request.namespace, ""):
                 seen = partial(caller.sees, request.namespace)
-                found = (row if row is None or seen(row.agent_id) else None for row in found)
+                candidates = (
+                    row if row is None or seen(row.agent_id) else None for row in candidates
+                )
             if request.live:
-                found = view.activity.live_agents(request.namespace, found)
-            rows = page_of(found, page)
+                candidates = view.activity.live_agents(request.namespace, candidates)
+            rows = page_of(candidates, page)
             async for message in self._reads.stream(rows, _agent_bytes, build):
                 yield message
 
@@ -191,7 +188,7 @@ class StateService:
         validation.check_scope(*names, request.name)
         key = latest_key(*names, system_records.LEASE + request.name)
         backend, wait_s = self._reads.backend, min(request.wait_ms, _WAIT_MS_MAX) / 1000
-        # Only a leader knows at once.
+        # Only the leader learns of a release immediately.
         (await backend.view(stale=False)).close()
         ended = await backend.wait_for_lease(key, wait_s)
         return state_pb2.WaitForLeaseResponse(ended=ended)
@@ -212,16 +209,16 @@ class StateService:
 def submission(
     request: state_pb2.CommitRequest, backend: Backend, caller: Caller = UNRESTRICTED
 ) -> Submission:
-    """The submission for a request.
+    """Build the submission for a commit request.
 
-    Refuses transactions that are invalid or too new, and what the caller may not do.
+    Rejects a transaction that is invalid, needs a higher feature level, or is not permitted.
     """
     if caller.is_restricted:
-        # First: to refuse what is invalid costs nearly as much as to commit it.
+        # Charge the quota first: rejecting costs nearly as much as committing.
         caller.spend_commit(request)
-    transaction, marked = commits.transaction_from_wire(request)
-    encoded, op_id = validation.check_transaction(transaction, marked), request.op_id
-    if marked or _ACTIONS_NEED_LEVELS:
+    transaction, system_indexes = commits.transaction_from_wire(request)
+    encoded, op_id = validation.check_transaction(transaction, system_indexes), request.op_id
+    if system_indexes or _ACTIONS_NEED_LEVELS:
         level = feature_levels.needed_by(transaction)
         if level > feature_levels.LEVEL_MIN:
             backend.require_level(level)

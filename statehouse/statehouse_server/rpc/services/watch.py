@@ -1,8 +1,8 @@
-"""Sends new events to followers: encoded once for all, and so that commits keep their pace.
+"""Sends new events to watchers, encoding each event once and without slowing down commits.
 
-Followers with the same scope share a feed. When commits come faster than a node can send them to
-everybody, followers fall behind together: each message then carries more events, and they catch up
-as soon as there is time. A client that reads too slowly for its feed catches up from the store.
+Watchers with the same scope share a feed. If commits arrive faster than the node can send them, the
+watchers lag together: each message then carries more events, and they catch up when there is time.
+A client that reads too slowly for its feed catches up from the store.
 """
 
 from __future__ import annotations
@@ -10,40 +10,35 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
+from collections.abc import AsyncGenerator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Final
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import RequestError
-from statehouse_server.rpc.services.events import EventReader
+from statehouse_server.rpc.backend import Backend, StateView
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.wire.events import event_field, replay_response
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-    from typing import Final
-
-    from statehouse_server.rpc.backend import Backend, StateView
-    from statehouse_server.rpc.backpressure.scheduler import Pacer
-    from statehouse_server.rpc.services.events import EventScope
-
 PROGRESS_INTERVAL_S = 5.0
-"""A follower hears at least this often how far the node is."""
+"""The longest interval between progress reports to a watcher."""
 MARK_INTERVAL_S = 0.25
-"""How often it hears that there were commits, but none in its scope."""
+"""The interval between progress reports while there are commits, but none in its scope."""
 
 _FEED_BYTES_MAX: Final = 1024 * 1024
 _FEEDS_BYTES_MAX: Final = 32 * 1024 * 1024
 _MESSAGES_MAX: Final = 16
-"""Messages of one feed that are kept: most followers are at the same place."""
+"""The size of a feed's message cache. Most watchers are at the same position."""
 _STALLED_S: Final = 1.0
 """A client that has not accepted its message for this long no longer holds up its feed."""
 _WOKEN_AT_ONCE: Final = 32
-"""For how many messages all other calls wait: about 2 ms."""
+"""The number of messages sent before yielding to other calls: about 2 ms."""
 _WOKEN_BYTES_MAX: Final = 4 * 1024 * 1024
 _REST_FACTOR: Final = 4.0
-"""Half of what a message costs comes later, or in threads of gRPC; its client needs as much."""
-_SENT_BYTES_A_SECOND: Final = 100_000_000
-"""While commits are under way."""
+"""Half of a message's cost is paid later or in gRPC's threads, and as much again by its client."""
+_SENT_BYTES_PER_SECOND: Final = 100_000_000
+"""The bandwidth limit while commits are in flight."""
 _BEHIND_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
 _TOUCHED_COMMITS_MAX: Final = 64
@@ -51,19 +46,19 @@ _TOUCHED_COMMITS_MAX: Final = 64
 
 
 class WatchHub:
-    """The followers of one node."""
+    """All watch streams of one node."""
 
     def __init__(self, backend: Backend, pacer: Pacer) -> None:
         self._backend = backend
         self._pacer = pacer
         self._feeds: dict[EventScope, _Feed] = {}
-        self._behind: deque[_Follower] = deque()
-        self._has_followers = asyncio.Event()
+        self._behind: deque[_Watcher] = deque()
+        self._has_watchers = asyncio.Event()
         self._has_work = asyncio.Event()
         self._read_through = 0
 
     async def run(self) -> None:
-        """Serves all followers until cancelled."""
+        """Serve all watchers until cancelled."""
         # If one fails, both end, so that a restart does not run one of them twice.
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._read())
@@ -72,10 +67,10 @@ class WatchHub:
     async def follow(
         self, scope: EventScope, through: int, *, applied: int, stale: bool
     ) -> AsyncGenerator[bytes, None]:
-        """Yields encoded ReplayResponses with every event after `through`; has no end.
+        """Yield encoded ReplayResponses with every event after `through`, indefinitely.
 
-        applied: a commit_ts that this node has applied; `through` may lie beyond it.
-        Fails when this node stops or, unless `stale`, no longer leads.
+        `applied` is a commit_ts that this node has applied; `through` may be later. Fails if this
+        node stops or, unless `stale`, loses leadership.
         """
         scope = replace(scope, follows=True)
         feed = self._feeds.get(scope)
@@ -83,70 +78,70 @@ class WatchHub:
             feed = self._feeds[scope] = _Feed(scope, min(through, applied))
             # The node may have applied more while the client read the past.
             self._read_through = min(self._read_through, feed.through)
-        follower = _Follower(feed, through, stale, self._pacer.now_s())
-        feed.followers.add(follower)
-        self._has_followers.set()
+        watcher = _Watcher(feed, through, stale, self._pacer.now_s())
+        feed.watchers.add(watcher)
+        self._has_watchers.set()
         try:
             while True:
-                if follower.through >= feed.start:
-                    await self._turn(follower)
-                if follower.through < feed.start:
+                if watcher.through >= feed.start:
+                    await self._turn(watcher)
+                if watcher.through < feed.start:
                     # The feed has moved on while the client was reading.
-                    async for message in self._catch_up(follower):
+                    async for message in self._catch_up(watcher):
                         yield message
                 else:
-                    message, follower.through = feed.message_after(follower.through)
-                    follower.taken_at_s = self._pacer.now_s()
+                    message, watcher.through = feed.message_after(watcher.through)
+                    watcher.taken_at_s = self._pacer.now_s()
                     yield message
-                follower.sent_at_s = self._pacer.now_s()
+                watcher.sent_at_s = self._pacer.now_s()
         finally:
-            feed.followers.discard(follower)
-            if not feed.followers:
+            feed.watchers.discard(watcher)
+            if not feed.watchers:
                 del self._feeds[scope]
 
-    async def _turn(self, follower: _Follower) -> None:
-        """Returns when there is something to send to the follower, and time for it."""
-        follower.turn = asyncio.get_running_loop().create_future()
-        if follower.failure is not None:
-            raise follower.failure
-        if follower.through < follower.feed.last:
-            self._queue(follower)
-        await follower.turn
+    async def _turn(self, watcher: _Watcher) -> None:
+        """Wait until the watcher has something to send and is scheduled."""
+        watcher.turn = asyncio.get_running_loop().create_future()
+        if watcher.failure is not None:
+            raise watcher.failure
+        if watcher.through < watcher.feed.last:
+            self._queue(watcher)
+        await watcher.turn
 
-    def _queue(self, follower: _Follower) -> None:
-        if not follower.is_queued:
-            follower.is_queued = True
-            self._behind.append(follower)
+    def _queue(self, watcher: _Watcher) -> None:
+        if not watcher.is_queued:
+            watcher.is_queued = True
+            self._behind.append(watcher)
             self._has_work.set()
 
-    async def _catch_up(self, follower: _Follower) -> AsyncGenerator[bytes, None]:
-        reader = EventReader(follower.feed.scope, self._pacer, rests=True)
+    async def _catch_up(self, watcher: _Watcher) -> AsyncGenerator[bytes, None]:
+        reader = EventReader(watcher.feed.scope, self._pacer, rests=True)
         view = await self._backend.view(stale=True)
         try:
-            start, end = follower.through + 1, follower.feed.start
+            start, end = watcher.through + 1, watcher.feed.start
             async for message in reader.batch(view, start, end, limits.CHUNK_ROWS_MAX):
                 yield message
-            follower.through = reader.through
+            watcher.through = reader.through
         finally:
             view.close()
 
     # -- New events
 
     async def _read(self) -> None:
-        """Reads new events into the feeds, and fails followers when the node cannot serve them."""
+        """Read new events into the feeds, and fail watchers that the node can no longer serve."""
         progress_at_s = 0.0
         while True:
-            await self._has_followers.wait()
-            followers = [
-                follower
+            await self._has_watchers.wait()
+            watchers = [
+                watcher
                 for feed in self._feeds.values()
-                for follower in feed.followers
-                if follower.failure is None
+                for watcher in feed.watchers
+                if watcher.failure is None
             ]
-            if not followers:
-                self._has_followers.clear()
+            if not watchers:
+                self._has_watchers.clear()
                 continue
-            stale = all(follower.stale for follower in followers)
+            stale = all(watcher.stale for watcher in watchers)
             try:
                 async with asyncio.timeout(MARK_INTERVAL_S):
                     await self._backend.wait_beyond(self._read_through, stale=stale)
@@ -154,15 +149,15 @@ class WatchHub:
             except TimeoutError:
                 pass
             except Exception as error:
-                is_lead_lost = isinstance(error, RequestError) and not stale
-                for follower in followers:
-                    if not (is_lead_lost and follower.stale):
-                        follower.fail(error)
+                lost_leadership = isinstance(error, RequestError) and not stale
+                for watcher in watchers:
+                    if not (lost_leadership and watcher.stale):
+                        watcher.fail(error)
             now_s = self._pacer.now_s()
             if now_s >= progress_at_s:
-                self._report_progress(followers, now_s)
+                self._report_progress(watchers, now_s)
                 progress_at_s = now_s + MARK_INTERVAL_S
-            # Read on only when most have what was read: that makes batches of what comes meanwhile.
+            # Wait until most watchers have caught up, which batches the events in between.
             while len(self._behind) > _BEHIND_MAX:
                 await asyncio.sleep(_READ_S_MAX)
 
@@ -176,8 +171,8 @@ class WatchHub:
         view = await self._backend.view(stale=True)
         try:
             touched = self._touched(view)
-            # Those that had to wait for memory the last time come first.
-            for feed in sorted(feeds, key=lambda one: one.through):
+            # Feeds that had to wait for memory last time go first.
+            for feed in sorted(feeds, key=lambda feed: feed.through):
                 if touched is None or feed.is_touched(touched, self._read_through):
                     if size_bytes >= _FEEDS_BYTES_MAX:
                         break
@@ -185,7 +180,7 @@ class WatchHub:
                     try:
                         await self._read_feed(feed, view)
                     except RequestError as failure:
-                        # What this one follows is being erased, say: others go on.
+                        # For example, its agent is being erased. Other feeds continue.
                         feed.fail(failure)
                     size_bytes += feed.size_bytes
                 else:
@@ -195,7 +190,7 @@ class WatchHub:
         if all(feed.through >= view.commit_ts for feed in self._feeds.values()):
             self._read_through = view.commit_ts
         else:
-            # A feed is new, or full: then its followers need time.
+            # A feed is new or full, so give its watchers time.
             await asyncio.sleep(_READ_S_MAX)
 
     def _touched(self, view: StateView) -> set[tuple[str, str]] | None:
@@ -228,47 +223,47 @@ class WatchHub:
                 pause_at_s = now_s() + _READ_S_MAX
         else:
             feed.advance(view.commit_ts)
-        for follower in feed.followers:
-            if follower.is_waiting and follower.through < feed.last:
-                self._queue(follower)
+        for watcher in feed.watchers:
+            if watcher.is_waiting and watcher.through < feed.last:
+                self._queue(watcher)
 
-    def _report_progress(self, followers: list[_Follower], now_s: float) -> None:
-        """Queues followers that have not heard of this node for a while."""
-        # Thousands of followers must not keep the node busy with news of nothing.
-        mark_s = max(MARK_INTERVAL_S, len(followers) / 1000)
-        for follower in followers:
-            is_behind = follower.through < follower.feed.through
-            interval_s = mark_s if is_behind else PROGRESS_INTERVAL_S
-            if follower.is_waiting and now_s - follower.sent_at_s >= interval_s:
-                self._queue(follower)
+    def _report_progress(self, watchers: list[_Watcher], now_s: float) -> None:
+        """Queue the watchers that are due for a progress report."""
+        # Scale the interval, so that thousands of watchers do not keep the node busy.
+        lagging_interval_s = max(MARK_INTERVAL_S, len(watchers) / 1000)
+        for watcher in watchers:
+            is_behind = watcher.through < watcher.feed.through
+            interval_s = lagging_interval_s if is_behind else PROGRESS_INTERVAL_S
+            if watcher.is_waiting and now_s - watcher.sent_at_s >= interval_s:
+                self._queue(watcher)
 
     # -- Turns
 
     async def _wake(self) -> None:
-        """Gives followers their turns; while commits are under way, rests longer than they work."""
+        """Schedule watchers, throttled while commits are in flight."""
         while True:
             await self._has_work.wait()
             # Clients that read nothing are disconnected before they take all memory.
             await self._pacer.room()
             began_s = self._pacer.processor_s()
             sent_bytes = self._wake_some()
-            # One round of the event loop for their writes, one for everybody else.
+            # One event loop iteration for their writes, and one for all other calls.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
             worked_s = self._pacer.processor_s() - began_s
             if self._pacer.is_busy():
-                rest_s = max(worked_s * _REST_FACTOR, sent_bytes / _SENT_BYTES_A_SECOND)
+                rest_s = max(worked_s * _REST_FACTOR, sent_bytes / _SENT_BYTES_PER_SECOND)
                 await asyncio.sleep(rest_s)
 
     def _wake_some(self) -> int:
-        """Gives those their turns who wait longest; returns the bytes that they will send."""
+        """Wake the watchers that have waited longest. Returns the bytes they will send."""
         size_bytes = 0
         for _ in range(min(_WOKEN_AT_ONCE, len(self._behind))):
-            follower = self._behind.popleft()
-            follower.is_queued = False
-            if follower.turn is not None and not follower.turn.done():
-                follower.turn.set_result(None)
-                size_bytes += follower.next_bytes()
+            watcher = self._behind.popleft()
+            watcher.is_queued = False
+            if watcher.turn is not None and not watcher.turn.done():
+                watcher.turn.set_result(None)
+                size_bytes += watcher.next_bytes()
             if size_bytes >= _WOKEN_BYTES_MAX:
                 break
         if not self._behind:
@@ -276,7 +271,7 @@ class WatchHub:
         return size_bytes
 
 
-class _Follower:
+class _Watcher:
     """One stream."""
 
     def __init__(self, feed: _Feed, through: int, stale: bool, now_s: float) -> None:
@@ -314,15 +309,15 @@ class _Feed:
         self.last = through
         """The commit_ts of the last event."""
         self.size_bytes = 0
-        self.followers: set[_Follower] = set()
+        self.watchers: set[_Watcher] = set()
         self._numbers: list[int] = []
         self._fields: list[bytes] = []
         self._messages: dict[int, tuple[bytes, int]] = {}
 
     def fail(self, failure: RequestError) -> None:
-        """Ends the streams of all who follow this."""
-        for follower in self.followers:
-            follower.fail(failure)
+        """Fail all watchers of this feed."""
+        for watcher in self.watchers:
+            watcher.fail(failure)
 
     def is_touched(self, agents: set[tuple[str, str]], read_through: int) -> bool:
         """Whether commits after `read_through` that write to these agents may concern this feed."""
@@ -347,11 +342,11 @@ class _Feed:
             self._messages.clear()
 
     def drop_sent(self, now_s: float) -> None:
-        """Drops the events that every follower has, except those that have stalled."""
+        """Drop the events that every watcher has received, ignoring stalled watchers."""
         active = [
-            follower.through
-            for follower in self.followers
-            if follower.is_waiting or now_s - follower.taken_at_s < _STALLED_S
+            watcher.through
+            for watcher in self.watchers
+            if watcher.is_waiting or now_s - watcher.taken_at_s < _STALLED_S
         ]
         sent = min(active, default=self.through)
         count = bisect_right(self._numbers, sent)

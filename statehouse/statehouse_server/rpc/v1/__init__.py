@@ -1,1 +1,1 @@
-"""The public v1 protocol, on any node."""
+"""The gateway for the v1 protocol, served by every node."""

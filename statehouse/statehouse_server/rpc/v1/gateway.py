@@ -7,9 +7,12 @@ Open transactions stay in this node's memory (staging.py). Commits and reads go 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, TypeVar
 
+from google.protobuf.message import Message
+from google.protobuf.struct_pb2 import Struct
 from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import common_pb2, state_pb2
 
@@ -17,23 +20,11 @@ from statehouse_server import status as lifecycle
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.v1 import values
-from statehouse_server.rpc.v1.leader_route import check_size, repeated
-from statehouse_server.rpc.v1.staging import Identity, Staging
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Iterable
-    from typing import Any
-
-    from google.protobuf.message import Message
-    from google.protobuf.struct_pb2 import Struct
-
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import Backend
-    from statehouse_server.rpc.v1.leader_route import LeaderRoute
-    from statehouse_server.rpc.v1.staging import Staged
-
+from statehouse_server.rpc.v1.leader_route import LeaderRoute, check_size, with_retries
+from statehouse_server.rpc.v1.staging import Identity, Staged, Staging
 
 DEFAULT_NAMESPACE = "default"
 DEFAULT_TIMEOUT_MS = 30_000
@@ -45,7 +36,7 @@ _THREAD_BYTES_MIN = 16 * 1024
 """Values above this size are converted in a thread: a megabyte takes a tenth of a second."""
 
 _CONVERTING_BYTES_MAX = 8 * 1024 * 1024
-"""Bytes of such values that are converted, or wait for it; one may take sixty times as much."""
+"""The limit on bytes being converted or queued. A converted value can be sixty times larger."""
 
 _Message = TypeVar("_Message", bound="Message")
 _Value = TypeVar("_Value")
@@ -215,7 +206,7 @@ class V1Gateway:
                 "exists": record.exists,
             }
 
-        state: dict[str, Any] = await repeated(read)
+        state: dict[str, Any] = await with_retries(read)
         return state
 
     async def list_keys(
@@ -227,7 +218,7 @@ class V1Gateway:
             ),
             caller,
         )
-        return _fitting(v1.ListKeysResponse(keys=keys))
+        return _size_checked(v1.ListKeysResponse(keys=keys))
 
     async def scan_prefix(
         self, request: v1.ScanPrefixRequest, caller: Caller = UNRESTRICTED
@@ -243,7 +234,7 @@ class V1Gateway:
             size_bytes = sum([record.ByteSize() for record in records])
             return await self._converted(_entries, records, size_bytes)
 
-        return _fitting(v1.ScanPrefixResponse(entries=await repeated(read)))
+        return _size_checked(v1.ScanPrefixResponse(entries=await with_retries(read)))
 
     async def replay(
         self, request: v1.ReplayRequest, caller: Caller = UNRESTRICTED
@@ -261,21 +252,21 @@ class V1Gateway:
 
         async for message in self._route.events(native, convert, caller):
             if message.operations:
-                yield _fitting(message)
+                yield _size_checked(message)
 
     async def _converted(
         self, convert: Callable[[_Value], _Result], value: _Value, size_bytes: int
     ) -> _Result:
-        """Converts what was read, without keeping the event loop from other calls.
+        """Convert a value, in a thread if it is large.
 
-        Refuses while much waits for that: then drop the value, and read it again a little later.
+        Raises OVERLOADED while the queue is full. The caller should drop the value and retry.
         """
         if size_bytes < _THREAD_BYTES_MIN:
             return convert(value)
         if self._converting_bytes and self._converting_bytes + size_bytes > _CONVERTING_BYTES_MAX:
             raise RequestError(
                 Reason.OVERLOADED,
-                "others read many large values by v1; try again, or use statehouse.v2",
+                "too many large values are being read through v1; try again, or use statehouse.v2",
             )
         self._converting_bytes += size_bytes
         try:
@@ -286,7 +277,7 @@ class V1Gateway:
 
 
 def _entries(records: list[state_pb2.Record]) -> list[v1.StateEntry]:
-    return _fitting_together(
+    return _collect_size_checked(
         v1.StateEntry(
             key=record.key,
             value=_struct_of(record),
@@ -339,11 +330,11 @@ def _struct(value: common_pb2.Value, key: str) -> Struct:
 
 
 def _event(event: state_pb2.Event) -> v1.ReplayEvent:
-    """Converts an event, without its marks: v1 has none."""
+    """Convert an event, omitting system records, which v1 does not have."""
     return v1.ReplayEvent(
         txn_id=event.txn_id,
         commit_ts=event.commit_ts,
-        operations=_fitting_together(
+        operations=_collect_size_checked(
             v1.Operation(
                 key=operation.key,
                 value=_struct(operation.value, operation.key)
@@ -357,8 +348,8 @@ def _event(event: state_pb2.Event) -> v1.ReplayEvent:
     )
 
 
-def _fitting_together(messages: Iterable[_Message]) -> list[_Message]:
-    """The parts of a response; refuses them as soon as they exceed one message."""
+def _collect_size_checked(messages: Iterable[_Message]) -> list[_Message]:
+    """Collect the parts of a response, failing as soon as they exceed the message size limit."""
     parts, size_bytes = [], 0
     for message in messages:
         size_bytes += message.ByteSize()
@@ -367,7 +358,7 @@ def _fitting_together(messages: Iterable[_Message]) -> list[_Message]:
     return parts
 
 
-def _fitting(message: _Message) -> _Message:
-    """Refuses a response that exceeds one message."""
+def _size_checked(message: _Message) -> _Message:
+    """Return the response, or raise if it exceeds the message size limit."""
     check_size(message.ByteSize())
     return message

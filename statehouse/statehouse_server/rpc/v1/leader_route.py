@@ -1,37 +1,29 @@
 """Routes native calls to the leader: this node or another one.
 
-Only calls that are safe to repeat come here: reads, and commits with an op id. A commit without a
-response is repeated under the same op id. If no attempt gets a response in time, the commit fails
-with OUTCOME_UNKNOWN, never with a definite refusal.
+Only idempotent calls are routed: reads, and commits with an op id (an idempotency key). A commit
+without a response is retried under the same op id. If no attempt gets a response in time, the
+commit fails with OUTCOME_UNKNOWN, never with a definite error.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, TypeVar
 
-from statehouse_proto.services import STATE_SERVICE, methods
+from google.protobuf.message import Message
+from statehouse_proto.services import STATE_SERVICE, Method, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.requirements import NEEDS
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
-    from typing import Any
-
-    from google.protobuf.message import Message
-    from statehouse_proto.services import Method
-
-    from statehouse_server.rpc.auth.authorization import Caller
-    from statehouse_server.rpc.backend import Backend
-    from statehouse_server.rpc.channels import Channels
-    from statehouse_server.rpc.services.state import StateService
-
+from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.channels import Channels
+from statehouse_server.rpc.services.state import StateService
 
 Result = TypeVar("Result")
 
@@ -88,7 +80,7 @@ class LeaderRoute:
 
     async def last_commit_ts(self) -> int:
         """The cluster's last commit_ts, or a later one."""
-        # Reading no keys is the cheapest linearizable read, and needs no right.
+        # Reading no keys is the cheapest linearizable read, and needs no permission.
         request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
         unary = self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)
         response: state_pb2.GetManyResponse = await unary
@@ -113,7 +105,7 @@ class LeaderRoute:
         request: Message,
         caller: Caller,
     ) -> list[Any]:
-        """All messages of a stream; refuses more than a v1 response can hold."""
+        """Collect all messages of a stream, up to the size of one v1 response."""
 
         async def collect() -> list[Any]:
             pages, size_bytes = [], 0
@@ -124,7 +116,7 @@ class LeaderRoute:
                     check_size(size_bytes)
             return pages
 
-        pages: list[Any] = await repeated(collect)
+        pages: list[Any] = await with_retries(collect)
         return pages
 
     async def events(
@@ -133,13 +125,13 @@ class LeaderRoute:
         convert: Callable[[state_pb2.Event], Awaitable[Result]],
         caller: Caller = UNRESTRICTED,
     ) -> AsyncGenerator[Result, None]:
-        """Yields the events of a range, converted, each once, across changes of the leader.
+        """Yield each event of a range exactly once, converted, across leader changes.
 
-        convert: may refuse an event for a while; it is read again then, and kept nowhere meanwhile.
+        If `convert` raises a retryable error, the event is dropped and read again.
         """
         rest = state_pb2.ReplayRequest()
         rest.CopyFrom(request)
-        # Going on where a stream broke must not ask for what was trimmed before.
+        # Resuming a broken stream must not fail on history that was already trimmed.
         rest.what_is_left = not request.HasField("start")
         if not rest.HasField("end"):
             rest.end.commit_ts = await self.last_commit_ts()
@@ -162,7 +154,7 @@ class LeaderRoute:
         convert: Callable[[state_pb2.Event], Awaitable[Result]],
         caller: Caller,
     ) -> AsyncGenerator[Result | None, None]:
-        """As `events`, but ends with a failure; None ends a page, and `rest` is what is left."""
+        """One attempt of `events`. Yields None after each page, and advances `rest`."""
         async with aclosing(self._stream("Replay", self._local.replay, rest, caller)) as pages:
             async for page in pages:
                 for event in page.events:
@@ -187,12 +179,12 @@ class LeaderRoute:
                 caller.recheck()
                 return response
             address, credentials = self._leader_address(), caller.credentials()
-            answer: Message = await self._channels.unary(
+            forwarded: Message = await self._channels.unary(
                 address, method, request, timeout_s=_ATTEMPT_S, metadata=credentials
             )
-            return answer
+            return forwarded
 
-        return await repeated(attempt, commits=name == "Commit")
+        return await with_retries(attempt, commits=name == "Commit")
 
     async def _stream(
         self,
@@ -220,17 +212,17 @@ class LeaderRoute:
     def _leader_address(self) -> str:
         leader = self._backend.leader()
         if leader is None:
-            raise RequestError(Reason.NO_LEADER, "no leader is known here; try again")
+            raise RequestError(Reason.NO_LEADER, "this node knows no leader; try again")
         return leader.address
 
 
 def check_size(size_bytes: int) -> None:
-    """Refuses a response that exceeds one message: v1 has no pages."""
+    """Reject a response that exceeds one message, because v1 has no pagination."""
     if size_bytes > _RESPONSE_BYTES_MAX:
         raise RequestError(
             Reason.TOO_LARGE,
-            f"the response exceeds {_RESPONSE_BYTES_MAX} bytes, and the v1 protocol has no pages; "
-            "ask for a narrower prefix, or use statehouse.v2",
+            f"the response exceeds {_RESPONSE_BYTES_MAX} bytes, and the v1 protocol has no "
+            "pagination; ask for a narrower prefix, or use statehouse.v2",
             limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
         )
 
@@ -263,12 +255,12 @@ class _Retries:
             )
         if failure.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_LEADER):
             return RequestError(
-                Reason.NO_LEADER, f"no leader answered; try again ({failure.message})"
+                Reason.NO_LEADER, f"no leader responded; try again ({failure.message})"
             )
         return failure
 
 
-async def repeated(attempt: Callable[[], Awaitable[Any]], *, commits: bool = False) -> Any:
+async def with_retries(attempt: Callable[[], Awaitable[Any]], *, commits: bool = False) -> Any:
     """Repeats `attempt` until it succeeds or its failure is final."""
     retries = _Retries(commits=commits)
     while True:

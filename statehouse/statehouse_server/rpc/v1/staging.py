@@ -9,16 +9,12 @@ from __future__ import annotations
 
 import uuid
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_server.core.model import Operation
+from statehouse_server.core.model import Operation
 
 
 @dataclass(slots=True)
@@ -31,7 +27,7 @@ class Identity:
     _open: set[int] = field(default_factory=set)
 
     def take(self) -> OpId:
-        """The next op id; release it once nobody will ask for its outcome again."""
+        """Allocate the next op id. Release it once its outcome is no longer needed."""
         self._last += 1
         self._open.add(self._last)
         return OpId(self, self._last)
@@ -148,15 +144,15 @@ class Staging:
                 f'Transaction "{txn_id}" is being committed and takes no more operations',
             )
         if len(staged.operations) >= limits.TRANSACTION_OPERATIONS_MAX:
-            most = limits.TRANSACTION_OPERATIONS_MAX
-            raise _too_large("transaction_operations_max", most, len(staged.operations) + 1)
+            maximum = limits.TRANSACTION_OPERATIONS_MAX
+            raise _too_large("transaction_operations_max", maximum, len(staged.operations) + 1)
         size = _bytes_of(operation)
         if staged.bytes_staged + size > limits.TRANSACTION_BYTES_MAX:
-            most = limits.TRANSACTION_BYTES_MAX
-            raise _too_large("transaction_bytes_max", most, staged.bytes_staged + size)
-        if not self._has_room(staged.share, size):
+            maximum = limits.TRANSACTION_BYTES_MAX
+            raise _too_large("transaction_bytes_max", maximum, staged.bytes_staged + size)
+        if not self._has_capacity(staged.share, size):
             self.sweep(now_s)
-        if not self._has_room(staged.share, size):
+        if not self._has_capacity(staged.share, size):
             raise RequestError(
                 Reason.OVERLOADED,
                 f"the open transactions of this node hold {self._bytes} bytes, those of this "
@@ -167,7 +163,7 @@ class Staging:
         staged.share.size_bytes += size
         self._bytes += size
 
-    def _has_room(self, share: _Share, size_bytes: int) -> bool:
+    def _has_capacity(self, share: _Share, size_bytes: int) -> bool:
         return (
             self._bytes + size_bytes <= limits.STAGED_BYTES_MAX
             and share.size_bytes + size_bytes <= limits.CONNECTION_STAGED_BYTES_MAX
@@ -200,7 +196,7 @@ class Staging:
         for staged in expired:
             self._end(staged, None)
             self._on_swept(staged)
-        self._shares = {name: one for name, one in self._shares.items() if one.transactions}
+        self._shares = {name: share for name, share in self._shares.items() if share.transactions}
 
     def _end(self, staged: Staged, commit_ts: int | None) -> None:
         self._remove(staged)
@@ -216,22 +212,22 @@ class Staging:
         staged.share.transactions -= 1
 
     def _not_open(self, txn_id: str) -> RequestError:
-        shown = txn_id[:64]
+        short_id = txn_id[:64]
         if txn_id not in self._ended:
             return RequestError(
                 Reason.TRANSACTION_NOT_FOUND,
-                f'Transaction not found: "{shown}"; it ended, or was begun on another node: '
+                f'Transaction not found: "{short_id}"; it ended, or was begun on another node: '
                 "begin a new one",
             )
         commit_ts = self._ended[txn_id]
         if commit_ts is None:
             return RequestError(
                 Reason.TRANSACTION_EXPIRED,
-                f'Transaction expired: "{shown}"; begin a new one, with a longer timeout_ms',
+                f'Transaction expired: "{short_id}"; begin a new one, with a longer timeout_ms',
             )
         return RequestError(
             Reason.TRANSACTION_FINISHED,
-            f'Transaction not found: "{shown}" was committed at {commit_ts} and is no longer '
+            f'Transaction not found: "{short_id}" was committed at {commit_ts} and is no longer '
             "open; begin a new one",
         )
 

@@ -1,28 +1,23 @@
 """Converts v1 values (google.protobuf.Struct) to stored JSON and back. Pure.
 
-A Struct has only doubles. Whole numbers below 2**53 are stored as integers, others as floats. On
-the way back, a value that a Struct cannot hold exactly is refused, never changed: it must be an
-object, its numbers must fit doubles, and its nesting must be within the parsers' limit.
+A Struct has only doubles. Integral values below 2**53 are stored as integers, others as floats.
+When reading, a value that a Struct cannot represent exactly is rejected, never altered: it must be
+an object, its numbers must fit doubles, and its nesting must be within the parsers' limit.
 """
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import Any
 
 import msgspec
 from google.protobuf import struct_pb2
+from google.protobuf.struct_pb2 import Struct
 
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind
 
-if TYPE_CHECKING:
-    from typing import Any
-
-    from google.protobuf.struct_pb2 import Struct
-
-
-_WHOLE_MAX = 2**53
+_INTEGER_MAX = 2**53
 
 NESTING_MAX = 28
 """Levels of objects and lists. Protobuf parsers allow 100 nested messages, and an object takes
@@ -33,7 +28,7 @@ _decode = msgspec.json.Decoder().decode
 
 
 def json_of(value: Struct) -> bytes:
-    """The JSON text to store for a Struct; refuses NaN and infinities."""
+    """Convert a Struct to JSON. Rejects NaN and infinities."""
     return _encode(_object(value, "value"))
 
 
@@ -62,17 +57,17 @@ def _number(number: float, path: str) -> int | float:
     if not math.isfinite(number):
         raise RequestError(
             Reason.INVALID_ARGUMENT,
-            f"{path[:200]} is {number}, which JSON does not have: store a string or null",
+            f"{path[:200]} is {number}, which is not valid in JSON: store a string or null",
         )
-    whole = abs(number) < _WHOLE_MAX and number.is_integer()
+    is_integer = abs(number) < _INTEGER_MAX and number.is_integer()
     # Minus zero stays a float: an integer would lose its sign.
-    if whole and not (number == 0 and math.copysign(1, number) < 0):
+    if is_integer and not (number == 0 and math.copysign(1, number) < 0):
         return int(number)
     return number
 
 
 def struct_of(kind: int, value: bytes, key: str) -> Struct:
-    """The Struct for a stored value; refuses a value it cannot hold exactly, naming `key`."""
+    """Convert a stored value to a Struct, or raise if that would lose information."""
     if kind != Kind.JSON:
         raise _unsupported(key, "raw bytes")
     plain = _decode(value)
@@ -124,9 +119,9 @@ def _double(number: float, key: str) -> float:
     return double
 
 
-def _unsupported(key: str, what: str) -> RequestError:
+def _unsupported(key: str, description: str) -> RequestError:
     return RequestError(
         Reason.INVALID_ARGUMENT,
-        f'key "{key[:200]}" holds {what}, which the v1 protocol cannot carry; '
+        f'key "{key[:200]}" holds {description}, which the v1 protocol cannot carry; '
         "read it through statehouse.v2",
     )

@@ -1,1 +1,1 @@
-"""Between statehouse.v2 messages and the core's words. Pure."""
+"""Conversion between statehouse.v2 messages and the core's types. No I/O."""

@@ -1,16 +1,11 @@
-"""Converts what a node knows of its cluster into messages. Pure."""
+"""Converts node and cluster status to messages."""
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server.core.codec import STORE_FORMAT
-
-if TYPE_CHECKING:
-    from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
-
+from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
 
 _ROLES = {
     "leader": cluster_pb2.ROLE_LEADER,
@@ -84,7 +79,7 @@ def add_step_to_wire(step: AddStep) -> cluster_pb2.AddMemberResponse:
 
 
 def copy_to_wire(part: CopyPart, status: NodeStatus) -> cluster_pb2.CopyStateResponse:
-    """A part of the copy that a node with this status makes."""
+    """Convert one part of a checkpoint stream."""
     if part is None:
         return cluster_pb2.CopyStateResponse()
     if isinstance(part, bytes):

@@ -1,18 +1,17 @@
-"""Converts requests to commit into transactions, and their answers into responses. Pure.
+"""Converts commit requests to transactions, and their results to responses.
 
 It checks shapes and counts only; `core/validation.py` checks sizes, names and numbers.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core import system_records as core_marks
+from statehouse_server.core import system_records as core_records
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import (
+    Committed,
     Expectation,
     KeyRange,
     Kind,
@@ -23,35 +22,32 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.rpc.wire import system_records
 
-if TYPE_CHECKING:
-    from statehouse_server.core.model import Committed
-
 _NO_METADATA = Metadata()
-_NONE_MARKED: frozenset[int] = frozenset()
+_NO_INDEXES: frozenset[int] = frozenset()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
 
 
 def transaction_from_wire(
     request: state_pb2.CommitRequest,
 ) -> tuple[Transaction, frozenset[int]]:
-    """The transaction of a request, and the indexes of its operations that are marks."""
+    """Return the transaction, and the indexes of its operations that are system records."""
     # Each access to a field costs every commit 0.1 us, so each happens once. Indexing a repeated
     # field is cheaper than iterating over it.
     op_id, expected, written = request.op_id, request.preconditions, request.operations
     ranges = request.ranges
     _check_counts(len(written), len(expected), len(ranges))
     client_id, sequence = op_id.client_id, op_id.sequence
-    operations, marked = [], []
+    operations, system_indexes = [], []
     for index in range(len(written)):
         operation, is_system_record = _operation(index, written[index])
         operations.append(operation)
         if is_system_record:
-            marked.append(index)
+            system_indexes.append(index)
     preconditions = []
     if expected:
         preconditions = [_precondition(index, sent) for index, sent in enumerate(expected)]
-    for index in marked:
-        precondition = _precondition_of_mark(index, written[index], operations[index])
+    for index in system_indexes:
+        precondition = _system_record_precondition(index, written[index], operations[index])
         if precondition is not None:
             preconditions.append(precondition)
     transaction = Transaction(
@@ -61,13 +57,13 @@ def transaction_from_wire(
         tuple(operations),
         tuple(preconditions),
         _metadata(request.metadata) if request.HasField("metadata") else _NO_METADATA,
-        tuple([_range(one) for one in ranges]) if ranges else (),
+        tuple([_range(key_range) for key_range in ranges]) if ranges else (),
     )
-    return transaction, frozenset(marked) if marked else _NONE_MARKED
+    return transaction, frozenset(system_indexes) if system_indexes else _NO_INDEXES
 
 
 def _check_counts(operations: int, preconditions: int, ranges: int) -> None:
-    """Refuses too many parts before they are converted, which takes a while."""
+    """Check the counts before the parts are converted, which is slow."""
     if operations > limits.TRANSACTION_OPERATIONS_MAX:
         raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX, operations)
     if preconditions > limits.TRANSACTION_PRECONDITIONS_MAX:
@@ -76,17 +72,17 @@ def _check_counts(operations: int, preconditions: int, ranges: int) -> None:
         raise _too_many("ranges", limits.TRANSACTION_RANGES_MAX, ranges)
 
 
-def _too_many(parts: str, most: int, count: int) -> RequestError:
+def _too_many(parts: str, maximum: int, count: int) -> RequestError:
     limit = f"transaction_{parts}_max"
     return RequestError(
         Reason.TOO_LARGE,
-        f"the number of {parts} is {count}, above {limit} = {most}; split the transaction",
-        limit=LimitExceeded(limit, most, count),
+        f"the number of {parts} is {count}, above {limit} = {maximum}; split the transaction",
+        limit=LimitExceeded(limit, maximum, count),
     )
 
 
 def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, bool]:
-    """The operation, and whether it is a mark."""
+    """Return the operation, and whether it is a system record."""
     value, is_system_record = message.value, message.HasField("mark")
     namespace, agent_id, key = message.namespace, message.agent_id, message.key
     which = value.WhichOneof("kind")
@@ -104,7 +100,7 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
         if message.action or message.ttl_us:
             raise RequestError(
                 Reason.INVALID_ARGUMENT,
-                f"operations[{index}] sets a mark, which has no action and no ttl: leave them out",
+                f"operations[{index}] sets a mark, which has no action and no ttl: omit them",
             )
         return system_records.operation_from_wire(f"operations[{index}]", message), True
     if not message.HasField("value"):
@@ -112,14 +108,14 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
         return Operation(namespace, agent_id, key, _TOMBSTONE, b"", action, ttl_us), False
     raise RequestError(
         Reason.INVALID_ARGUMENT,
-        f"operations[{index}].value holds neither json nor raw; for a delete leave value out",
+        f"operations[{index}].value holds neither json nor raw; to delete, omit value",
     )
 
 
-def _precondition_of_mark(
+def _system_record_precondition(
     index: int, message: state_pb2.Operation, operation: Operation
 ) -> Precondition | None:
-    """The version that the mark must have beforehand, if the request names one."""
+    """The expected version of the system record, if the request gives one."""
     if message.HasField("value"):
         raise RequestError(
             Reason.INVALID_ARGUMENT,
@@ -137,7 +133,7 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
     elif which == "absent" and message.absent:
         expectation, number = Expectation.ABSENT, 0
     elif which == "lease":
-        key = core_marks.LEASE + message.key
+        key = core_records.LEASE + message.key
         held = Expectation.HELD.value
         return Precondition(message.namespace, message.agent_id, key, held, message.lease)
     else:
@@ -146,11 +142,11 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
             f"preconditions[{index}] expects nothing; "
             "set version, absent (to true), unchanged_since or lease",
         )
-    if core_marks.is_system_record(message.agent_id, message.key):
-        # Such a name is valid only if the transaction writes that mark, and then this is redundant.
+    if core_records.is_system_record(message.agent_id, message.key):
+        # Only valid if the transaction writes that system record, and then it is redundant.
         raise RequestError(
             Reason.INVALID_ARGUMENT,
-            f"preconditions[{index}] names a key with a control character; leave it out",
+            f"preconditions[{index}] names a key with a control character; remove it",
         )
     return Precondition(message.namespace, message.agent_id, message.key, expectation.value, number)
 

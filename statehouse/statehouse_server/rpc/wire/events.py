@@ -1,27 +1,27 @@
 """Encodes replayed events directly to bytes, without message objects.
 
 Creating message objects took most of a replay's time. The bytes equal those of a message filled by
-`wire/state.py`; a test compares the two. Marks are rare and go through messages.
+`wire/state.py`; a test compares the two. System records are rare, and use message objects.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from statehouse_proto.v2 import state_pb2
 from statehouse_proto.varints import varint
 
 from statehouse_server.core import system_records
 from statehouse_server.core.codec import ERASED, HASH_BYTES, TRIMMED_VALUE
-from statehouse_server.core.model import Kind, Metadata, operation_with_value
+from statehouse_server.core.model import (
+    Event,
+    EventOperationRow,
+    Kind,
+    Metadata,
+    operation_with_value,
+)
 from statehouse_server.rpc.wire import state
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from statehouse_server.core.model import Event, EventOperationRow
-
 
 _NO_METADATA = Metadata()
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -52,8 +52,8 @@ def event_field(event: Event) -> bytes:
     if body.user:
         rest += _sized(b"\x4a", body.user.encode())
     encoded = b"\x08%b\x10%b\x1a%b%b%b%b%b" % (
-        _growing(body.commit_ts),
-        _moment(body.committed_at_us),
+        _cached_varint(body.commit_ts),
+        _timestamp(body.committed_at_us),
         varint(len(txn_id)),
         txn_id,
         rest,
@@ -70,7 +70,7 @@ def _sized(tag: bytes, field: bytes) -> bytes:
     return b"%b%b%b" % (tag, varint(len(field)), field)
 
 
-def _growing(number: int) -> bytes:
+def _cached_varint(number: int) -> bytes:
     """Encodes as `varint`, faster for numbers that grow slowly from event to event."""
     if number < len(_LOW_BYTES):
         return varint(number)
@@ -78,9 +78,9 @@ def _growing(number: int) -> bytes:
 
 
 _LOW_BYTES = tuple([bytes((low & 0x7F | 0x80, low >> 7 | 0x80)) for low in range(1 << 14)])
-_high_bytes = lru_cache(maxsize=256)(_growing)
+_high_bytes = lru_cache(maxsize=256)(_cached_varint)
 # All commits of one log entry have the same time.
-_moment = lru_cache(maxsize=16)(varint)
+_timestamp = lru_cache(maxsize=16)(varint)
 
 
 def _operation(row: EventOperationRow, value: bytes) -> bytes:
@@ -99,7 +99,7 @@ def _operation(row: EventOperationRow, value: bytes) -> bytes:
 # A replay repeats few names, and its values have similar sizes: both caches hit often.
 @lru_cache(maxsize=1024)
 def _names(namespace: str, agent_id: str, key: str) -> bytes:
-    """Encodes an operation up to its version; empty for a mark."""
+    """Encode an operation up to its version. Empty for a system record."""
     if system_records.is_system_record(agent_id, key):
         return b""
     parts: list[bytes] = []

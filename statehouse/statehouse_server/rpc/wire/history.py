@@ -5,25 +5,21 @@ The `*_bytes` functions give a row's approximate size, by which streams are cut 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from statehouse_proto.v2 import history_pb2
 
+from statehouse_server.core.model import Record
+from statehouse_server.core.query_results import (
+    CursorRow,
+    DiffRow,
+    ExplainedCommit,
+    FieldBlame,
+    ForkRow,
+    KeyBlame,
+    LabelRow,
+    VerifyRow,
+    VersionRow,
+)
 from statehouse_server.rpc.wire import state
-
-if TYPE_CHECKING:
-    from statehouse_server.core.model import Record
-    from statehouse_server.core.query_results import (
-        CursorRow,
-        DiffRow,
-        ExplainedCommit,
-        FieldBlame,
-        ForkRow,
-        KeyBlame,
-        LabelRow,
-        VerifyRow,
-        VersionRow,
-    )
 
 
 def version_to_wire(row: VersionRow) -> history_pb2.VersionedRecord:
@@ -73,7 +69,7 @@ def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
     message = history_pb2.ExplainedCommit(
         reads=[state.read_to_wire(read) for read in row.reads],
         distance=row.distance,
-        ranges=[state.range_to_wire(one) for one in row.event.body.ranges],
+        ranges=[state.range_to_wire(key_range) for key_range in row.event.body.ranges],
     )
     state.fill_event(message.event, row.event)
     return message

@@ -1,20 +1,19 @@
-"""Decodes requests, but none that takes far more memory decoded than it has bytes. Pure.
+"""Decodes requests, rejecting those that would expand enormously in memory.
 
-An empty message within a message takes two bytes, and a hundred when it is decoded: 4 MiB of them
-would fill a node.
+An empty nested message is two bytes on the wire and a hundred when decoded, so 4 MiB of them would
+exhaust a node's memory.
 """
 
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
-
-if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor
-    from google.protobuf.message import Message
 
 _SMALL_BYTES = 2 * limits.REQUEST_FIELDS_MAX
 """A field takes two bytes at least."""
@@ -24,7 +23,7 @@ _STRUCT = "google.protobuf.Struct"
 
 
 def decoded(kind: type[Message], payload: bytes) -> Any:
-    """The message; refuses bytes that are none, and too many fields."""
+    """Decode a message. Rejects invalid bytes, and too many fields."""
     try:
         if len(payload) > _SMALL_BYTES:
             _count(payload, 0, len(payload), _messages_in(kind.DESCRIPTOR), 0)
@@ -39,7 +38,7 @@ def decoded(kind: type[Message], payload: bytes) -> Any:
 
 @cache
 def _messages_in(kind: Descriptor) -> dict[int, Any]:
-    """The numbers of the fields that hold messages, each with the same of its own message."""
+    """Map the numbers of message-typed fields to the same mapping for their own type."""
     return {
         field.number: _messages_in(field.message_type)
         for field in kind.fields
@@ -48,44 +47,44 @@ def _messages_in(kind: Descriptor) -> dict[int, Any]:
     }
 
 
-def _count(data: bytes, place: int, end: int, messages: dict[int, Any], count: int) -> int:
-    """Adds the number of fields between two places to `count`."""
-    while place < end:
+def _count(data: bytes, offset: int, end: int, messages: dict[int, Any], count: int) -> int:
+    """Add the number of fields between two offsets to `count`."""
+    while offset < end:
         count += 1
         if count > limits.REQUEST_FIELDS_MAX:
             raise _too_many()
-        tag, place = _varint(data, place)
+        tag, offset = _varint(data, offset)
         kind = tag & 7
         if kind == _BYTES:
-            size_bytes, place = _varint(data, place)
+            size_bytes, offset = _varint(data, offset)
             inner = messages.get(tag >> 3)
             if inner is not None:
-                count = _count(data, place, place + size_bytes, inner, count)
-            place += size_bytes
+                count = _count(data, offset, offset + size_bytes, inner, count)
+            offset += size_bytes
         elif kind == _VARINT:
-            _, place = _varint(data, place)
+            _, offset = _varint(data, offset)
         elif kind in (_FIXED32, _FIXED64):
-            place += 4 if kind == _FIXED32 else 8
+            offset += 4 if kind == _FIXED32 else 8
         else:
             raise ValueError("groups are not used")
     return count
 
 
-def _varint(data: bytes, place: int) -> tuple[int, int]:
-    """The number at a place, and the place behind it."""
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the varint at `offset`, and the offset after it."""
     number = 0
     for index in range(_VARINT_BYTES_MAX):
-        byte = data[place + index]
+        byte = data[offset + index]
         number |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
-            return number, place + index + 1
-    raise ValueError("a number is too long")
+            return number, offset + index + 1
+    raise ValueError("varint is too long")
 
 
 def _too_many() -> RequestError:
-    most = limits.REQUEST_FIELDS_MAX
+    maximum = limits.REQUEST_FIELDS_MAX
     return RequestError(
         Reason.TOO_LARGE,
-        f"the request has more than request_fields_max = {most} fields; split it",
-        limit=LimitExceeded("request_fields_max", most, most + 1),
+        f"the request has more than request_fields_max = {maximum} fields; split it",
+        limit=LimitExceeded("request_fields_max", maximum, maximum + 1),
     )

@@ -5,27 +5,23 @@ It checks shapes only; `core/validation.py` checks sizes, names and numbers.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
 from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED_VALUE
-from statehouse_server.core.model import Kind, Metadata
+from statehouse_server.core.model import (
+    Context,
+    Event,
+    EventOperation,
+    KeyRange,
+    Kind,
+    Metadata,
+    ReadRow,
+    Record,
+)
 from statehouse_server.rpc.wire.previews import Preview, fill_preview
 from statehouse_server.rpc.wire.system_records import fill_event_mark, names_to_wire
-
-if TYPE_CHECKING:
-    from statehouse_server.core.model import (
-        Context,
-        Event,
-        EventOperation,
-        KeyRange,
-        ReadRow,
-        Record,
-    )
-
 
 _NO_METADATA = Metadata()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
@@ -67,9 +63,9 @@ def fill_record(message: state_pb2.Record, key: str, record: Record | None) -> N
         message.value.raw = value
 
 
-def range_to_wire(one: KeyRange) -> state_pb2.KeyRange:
-    """A list that a transaction had read."""
-    return state_pb2.KeyRange(**structs.asdict(one))
+def range_to_wire(key_range: KeyRange) -> state_pb2.KeyRange:
+    """Convert a key range that a transaction read."""
+    return state_pb2.KeyRange(**structs.asdict(key_range))
 
 
 def fill_event(message: state_pb2.Event, event: Event) -> None:
@@ -103,7 +99,7 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
 
 def _fill_context(message: state_pb2.Event, context: Context) -> None:
     message.reads.extend([read_to_wire(read) for read in context.reads])
-    message.ranges.extend([range_to_wire(one) for one in context.ranges])
+    message.ranges.extend([range_to_wire(key_range) for key_range in context.ranges])
     for operation, before in zip(message.operations, context.before, strict=False):
         if not operation.HasField("mark"):
             fill_record(operation.before, operation.key, before)
@@ -115,7 +111,7 @@ def read_to_wire(read: ReadRow) -> state_pb2.Read:
 
 
 def fill_event_operation(message: state_pb2.EventOperation, operation: EventOperation) -> None:
-    """Fills an empty message with an operation or a mark."""
+    """Fill an empty message with an operation or a system record."""
     message.namespace = operation.namespace
     message.version = operation.version
     if operation.value is TRIMMED_VALUE:
@@ -132,7 +128,7 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
     elif isinstance(operation.value, Preview):
         fill_preview(message.value, operation.kind, operation.value)
     elif operation.kind == _JSON or (operation.kind == _BYTES and operation.value is OMITTED):
-        # Empty JSON is no valid value, so clients read it as omitted. Empty bytes would be one.
+        # Empty JSON is invalid, so clients read it as omitted. Empty bytes would be a value.
         message.value.json = operation.value
     elif operation.kind == _BYTES:
         message.value.raw = operation.value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 import grpc
 from statehouse_proto.v2 import common_pb2
@@ -10,10 +10,6 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.errors import Denied, LeaderHint, LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Conflict, Expectation, Precondition
 from statehouse_server.rpc.wire import system_records
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
 
 DETAILS_KEY = "statehouse-error-bin"
 
@@ -97,9 +93,9 @@ def details_message(failure: RequestError) -> common_pb2.ErrorDetails:
             common_pb2.LimitExceeded(name=limit.name, maximum=limit.maximum, actual=limit.actual)
         )
     if failure.denied is not None:
-        facts = failure.denied
+        denied = failure.denied
         details.denied.CopyFrom(
-            common_pb2.Denied(user=facts.user, verb=facts.verb, scope=facts.scope)
+            common_pb2.Denied(user=denied.user, verb=denied.verb, scope=denied.scope)
         )
     _add_conflicts(details, failure.conflicts)
     return details

@@ -1,16 +1,30 @@
-"""Converts marks: what is recorded beside the keys that clients name. Pure."""
+"""Converts system records, which the protocol calls marks, to and from messages."""
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.model import Action, Expectation, Kind, Operation, Precondition
-from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
+from statehouse_server.core.model import (
+    Action,
+    EventOperation,
+    Expectation,
+    Kind,
+    Operation,
+    Precondition,
+)
+from statehouse_server.core.system_records import (
+    Cursor,
+    Erasure,
+    Fork,
+    Label,
+    Lease,
+    Removal,
+    Rule,
+    SystemRecord,
+)
 from statehouse_server.core.system_records.access import (
     NAMESPACE,
     NO_QUOTA,
@@ -22,18 +36,14 @@ from statehouse_server.core.system_records.access import (
     User,
 )
 
-if TYPE_CHECKING:
-    from statehouse_server.core.model import EventOperation
-    from statehouse_server.core.system_records import SystemRecord
-
 
 def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
-    """The operation that stores a mark; errors call the message `field`."""
+    """The operation that stores a system record. Errors refer to the message as `field`."""
     if message.key:
         raise _invalid(f"{field}.key is {message.key!r}, but a mark has no key: leave it empty")
     which = message.mark.WhichOneof("mark")
     if which is None:
-        raise _invalid(f"{field}.mark is empty; say what to set")
+        raise _invalid(f"{field}.mark is empty; set one of its fields")
     if which in ("user", "role", "ban"):
         if message.namespace or message.agent_id:
             raise _invalid(f"{field} names a namespace or an agent, but a {which} belongs to none")
@@ -41,13 +51,15 @@ def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
         if message.agent_id:
             raise _invalid(
                 f"{field}.agent_id is {message.agent_id!r}, but a {which} belongs to its "
-                f"namespace: leave it empty, and say in mark.{which} which agents it is about"
+                f"namespace: leave it empty, and select the agents in mark.{which}"
             )
     elif not message.agent_id:
         raise _invalid(f"{field}.agent_id is empty; name the agent that the {which} is for")
     if which == "lease" and message.mark.lease.renew:
         return _renewal(message)
-    return system_records.operation_of(message.namespace, message.agent_id, _mark(message.mark))
+    return system_records.operation_of(
+        message.namespace, message.agent_id, _record_from_wire(message.mark)
+    )
 
 
 def _renewal(message: state_pb2.Operation) -> Operation:
@@ -60,7 +72,7 @@ def _renewal(message: state_pb2.Operation) -> Operation:
 def precondition_from_wire(
     field: str, message: state_pb2.Mark, recorded: Operation
 ) -> Precondition | None:
-    """The version a mark must have beforehand; None: any."""
+    """The expected version of a system record, or None if any version is accepted."""
     if message.if_version_given:
         return Precondition(
             recorded.namespace,
@@ -70,11 +82,11 @@ def precondition_from_wire(
             message.if_version,
         )
     if message.if_version:
-        raise _invalid(f"{field}.mark.if_version is set; it counts with if_version_given only")
+        raise _invalid(f"{field}.mark.if_version is set, but requires if_version_given")
     return None
 
 
-def _mark(message: state_pb2.Mark) -> SystemRecord:
+def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
     if message.HasField("label"):
         return Label(message.label.name, message.label.commit_ts)
     if message.HasField("fork"):
@@ -91,7 +103,7 @@ def _mark(message: state_pb2.Mark) -> SystemRecord:
         return rule_from_wire(message.rule)
     if message.HasField("user"):
         user = message.user
-        tokens = [Token(one.token_id, one.digest, one.ends_at_us) for one in user.tokens]
+        tokens = [Token(token.token_id, token.digest, token.ends_at_us) for token in user.tokens]
         return User(user.name, tuple(user.roles), tuple(tokens), user.deleted)
     if message.HasField("ban"):
         ban = message.ban
@@ -99,7 +111,8 @@ def _mark(message: state_pb2.Mark) -> SystemRecord:
     if message.HasField("role"):
         role = message.role
         grants = [
-            Grant(tuple(one.verbs), one.namespace, one.agents, one.exact) for one in role.grants
+            Grant(tuple(grant.verbs), grant.namespace, grant.agents, grant.exact)
+            for grant in role.grants
         ]
         quota = {name: getattr(role.quota, name) for name in Quota.__struct_fields__}
         return Role(role.name, tuple(grants), role.deleted, Quota(**quota))
@@ -108,18 +121,18 @@ def _mark(message: state_pb2.Mark) -> SystemRecord:
 
 
 def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation) -> None:
-    """Fills in the agent and the mark that an operation stored."""
+    """Fill in the agent and the system record that an operation stored."""
     if operation.namespace == NAMESPACE:
         message.namespace = ""
-    mark = system_records.decode_system_record(
+    record = system_records.decode_system_record(
         operation.agent_id, operation.key, operation.kind, operation.value
     )
     message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
-    message.mark.CopyFrom(_mark_to_wire(mark))
+    message.mark.CopyFrom(_record_to_wire(record))
 
 
 def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
-    """Agent and key for messages without a field for marks, which describe a mark in words."""
+    """The agent and key for messages without a `mark` field, describing a system record."""
     if not system_records.is_system_record(agent_id, key):
         return agent_id, key
     return "" if agent_id[:1] == system_records.PREFIX else agent_id, system_records.display_name(
@@ -127,36 +140,36 @@ def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
     )
 
 
-def _mark_to_wire(mark: SystemRecord) -> state_pb2.Mark:
-    if isinstance(mark, Label):
-        label = state_pb2.LabelMark(name=mark.name, commit_ts=mark.commit_ts)
+def _record_to_wire(record: SystemRecord) -> state_pb2.Mark:
+    if isinstance(record, Label):
+        label = state_pb2.LabelMark(name=record.name, commit_ts=record.commit_ts)
         return state_pb2.Mark(label=label)
-    if isinstance(mark, Fork):
-        fork = state_pb2.ForkMark(parent_id=mark.parent_id, commit_ts=mark.commit_ts)
+    if isinstance(record, Fork):
+        fork = state_pb2.ForkMark(parent_id=record.parent_id, commit_ts=record.commit_ts)
         return state_pb2.Mark(fork=fork)
-    if isinstance(mark, Erasure):
-        erasure = state_pb2.ErasureMark(key=mark.key, prefix=mark.prefix, before=mark.before)
+    if isinstance(record, Erasure):
+        erasure = state_pb2.ErasureMark(key=record.key, prefix=record.prefix, before=record.before)
         return state_pb2.Mark(erasure=erasure)
-    if isinstance(mark, Removal):
+    if isinstance(record, Removal):
         return state_pb2.Mark(removal=state_pb2.RemovalMark())
-    if isinstance(mark, Lease):
-        lease = state_pb2.LeaseMark(name=mark.name, holder=mark.holder, ttl_us=mark.ttl_us)
+    if isinstance(record, Lease):
+        lease = state_pb2.LeaseMark(name=record.name, holder=record.holder, ttl_us=record.ttl_us)
         return state_pb2.Mark(lease=lease)
-    if isinstance(mark, Rule):
-        return state_pb2.Mark(rule=rule_to_wire(mark))
-    if isinstance(mark, User):
-        return state_pb2.Mark(user=user_to_wire(mark))
-    if isinstance(mark, Revocation):
-        return state_pb2.Mark(ban=ban_to_wire(mark))
-    if isinstance(mark, Role):
-        return state_pb2.Mark(role=role_to_wire(mark))
+    if isinstance(record, Rule):
+        return state_pb2.Mark(rule=rule_to_wire(record))
+    if isinstance(record, User):
+        return state_pb2.Mark(user=user_to_wire(record))
+    if isinstance(record, Revocation):
+        return state_pb2.Mark(ban=revocation_to_wire(record))
+    if isinstance(record, Role):
+        return state_pb2.Mark(role=role_to_wire(record))
     return state_pb2.Mark(
         cursor=state_pb2.CursorMark(
-            name=mark.name,
-            through=mark.through,
-            deleted=mark.deleted,
-            agent_id=mark.agent_id,
-            prefix=mark.prefix,
+            name=record.name,
+            through=record.through,
+            deleted=record.deleted,
+            agent_id=record.agent_id,
+            prefix=record.prefix,
         )
     )
 
@@ -180,8 +193,8 @@ def role_to_wire(role: Role) -> state_pb2.RoleMark:
     return state_pb2.RoleMark(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
 
 
-def ban_to_wire(ban: Revocation) -> state_pb2.BanMark:
-    return state_pb2.BanMark(**structs.asdict(ban))
+def revocation_to_wire(revocation: Revocation) -> state_pb2.BanMark:
+    return state_pb2.BanMark(**structs.asdict(revocation))
 
 
 def _invalid(message: str) -> RequestError:

@@ -36,7 +36,7 @@ async def serving(*security):
 
 
 async def exchange(port, request, context=None):
-    """All that the server answers to these bytes until it closes the connection."""
+    """Send these bytes, and return everything received until the connection closes."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
     try:
         writer.write(request)
@@ -55,7 +55,7 @@ def answers(request):
     return asyncio.run(scenario())
 
 
-def test_a_page_is_answered_with_its_length_and_the_connection_ends():
+def test_response_has_a_content_length_and_closes_the_connection():
     head, _, body = answers(b"GET /livez?verbose HTTP/1.1\r\nHost: n1\r\n\r\n").partition(
         b"\r\n\r\n"
     )
@@ -84,18 +84,18 @@ def test_a_head_request_gets_no_body():
         (b"", b"400"),
     ],
 )
-def test_anything_else_is_refused(request_line, status):
+def test_invalid_requests_are_rejected(request_line, status):
     assert answers(request_line + b"\r\n\r\n").split()[1] == status
 
 
-def test_a_page_that_fails_tells_nothing_of_the_cause(caplog):
-    answer = answers(b"GET /broken HTTP/1.1\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 500 ")
-    assert b"secret" not in answer
+def test_handler_error_does_not_leak_its_cause(caplog):
+    response = answers(b"GET /broken HTTP/1.1\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 500 ")
+    assert b"secret" not in response
     assert "HTTP handler failed" in caplog.text
 
 
-def test_a_request_without_end_is_cut_off():
+def test_oversized_request_is_cut_off():
     async def scenario():
         async with serving() as (server, port):
             assert await exchange(port, b"GET /livez HTTP/1.1\r\n" + b"X: y\r\n" * 500_000) == b""
@@ -122,15 +122,15 @@ def test_a_client_that_stalls_is_disconnected(monkeypatch, request_text):
     asyncio.run(scenario())
 
 
-def test_a_probe_is_answered_while_others_hold_every_connection():
+def test_probe_succeeds_at_the_connection_limit():
     async def scenario():
         async with serving() as (server, port):
             stuck = [
                 await asyncio.open_connection("127.0.0.1", port)
                 for _ in range(3 * http.CONNECTIONS_MAX)
             ]
-            answer = await exchange(port, b"GET /livez HTTP/1.1\r\n\r\n")
-            assert answer.endswith(b"alive\n")
+            response = await exchange(port, b"GET /livez HTTP/1.1\r\n\r\n")
+            assert response.endswith(b"alive\n")
             assert len(server._writers) <= http.CONNECTIONS_MAX
             for _, writer in stuck:
                 writer.close()
@@ -138,9 +138,7 @@ def test_a_probe_is_answered_while_others_hold_every_connection():
     asyncio.run(scenario())
 
 
-def test_other_machines_are_answered_encrypted_and_only_known_clients_see_all(
-    tmp_path, monkeypatch
-):
+def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
     authority = Authority(tmp_path)
     node = authority.node("n1")
@@ -174,7 +172,7 @@ def test_other_machines_are_answered_encrypted_and_only_known_clients_see_all(
     asyncio.run(scenario())
 
 
-def test_clients_that_never_shake_hands_give_way(tmp_path):
+def test_clients_that_never_complete_a_handshake_are_evicted(tmp_path):
     node = Authority(tmp_path).node("n1")
 
     async def scenario():

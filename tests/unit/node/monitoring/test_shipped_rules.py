@@ -1,4 +1,4 @@
-"""What deploy/monitoring asks Prometheus for must be what a node shows."""
+"""The alerts and dashboard in deploy/monitoring use only metrics that a node exports."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
 def series():
     """The labels of each series that a node shows, by name."""
-    shown = {}
+    output = {}
     for metric in METRICS:
         if metric.kind == "histogram":
-            shown |= {f"{metric.name}_{part}": set(metric.labels) for part in ("sum", "count")}
-            shown[f"{metric.name}_bucket"] = {"le", *metric.labels}
+            output |= {f"{metric.name}_{part}": set(metric.labels) for part in ("sum", "count")}
+            output[f"{metric.name}_bucket"] = {"le", *metric.labels}
         else:
-            shown[metric.name] = set(metric.labels)
-    return shown
+            output[metric.name] = set(metric.labels)
+    return output
 
 
 def queries(file):
@@ -37,16 +37,16 @@ def queries(file):
 
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
-    text, shown = queries(FOLDER / name), series()
+    text, output = queries(FOLDER / name), series()
     named = set(NAME.findall(text))
     assert named
-    assert named <= shown.keys()
+    assert named <= output.keys()
     for metric, labels in SELECTOR.findall(text):
         used = set(re.findall(r"(\w+)=", labels)) - {"job", "instance"}
-        assert used <= shown[metric], metric
+        assert used <= output[metric], metric
 
 
-def test_every_alert_has_a_severity_and_says_what_is_wrong():
+def test_every_alert_has_a_severity_and_a_summary():
     rules = (FOLDER / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
     assert len(rules) > 10
     for rule in rules:

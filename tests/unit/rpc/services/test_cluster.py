@@ -11,25 +11,29 @@ from tests.helpers.served_node import SERVICES, run, serving
 Code = grpc.StatusCode
 
 
-def test_status_tells_who_leads_who_belongs_and_how_far_it_is(tmp_path):
+def test_status_reports_leader_members_and_progress(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            told = await node.call("cluster", "Status")
-            assert (told.name, told.cluster_id, told.lifecycle) == ("n1", "c1", "serving")
-            assert told.role == cluster_pb2.ROLE_LEADER
-            assert (told.leader_name, told.leader_address) == ("n1", node.address)
-            assert [member.name for member in told.members] == ["n1", "n2"]
-            assert (told.commit_ts, told.version, told.git_sha) == (1, "1.2.3", "abc")
-            assert len(told.chain_head) == 32
+            response = await node.call("cluster", "Status")
+            assert (response.name, response.cluster_id, response.lifecycle) == (
+                "n1",
+                "c1",
+                "serving",
+            )
+            assert response.role == cluster_pb2.ROLE_LEADER
+            assert (response.leader_name, response.leader_address) == ("n1", node.address)
+            assert [member.name for member in response.members] == ["n1", "n2"]
+            assert (response.commit_ts, response.version, response.git_sha) == (1, "1.2.3", "abc")
+            assert len(response.chain_head) == 32
             node.consensus.follow(None)
-            told = await node.call("cluster", "Status")
-            assert (told.leader_name, told.role) == ("", cluster_pb2.ROLE_FOLLOWER)
+            response = await node.call("cluster", "Status")
+            assert (response.leader_name, response.role) == ("", cluster_pb2.ROLE_FOLLOWER)
 
     run(scenario)
 
 
-def test_adding_a_member_tells_each_step(tmp_path):
+def test_add_member_reports_each_step(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             steps = await node.call("cluster", "AddMember", peer_address="127.0.0.1:7")
@@ -46,36 +50,36 @@ def test_adding_a_member_tells_each_step(tmp_path):
     run(scenario)
 
 
-def test_a_member_that_cannot_be_added_is_refused_in_words(tmp_path):
+def test_failed_add_member_is_reported(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.expect_error("cluster", "AddMember", peer_address="127.0.0.1:9")
-            assert (refused.code, refused.reason) == (
+            error = await node.expect_error("cluster", "AddMember", peer_address="127.0.0.1:9")
+            assert (error.code, error.reason) == (
                 Code.FAILED_PRECONDITION,
                 "REASON_MEMBERSHIP_REFUSED",
             )
-            assert "127.0.0.1:9" in refused.text
+            assert "127.0.0.1:9" in error.text
 
     run(scenario)
 
 
-def test_removing_a_member_tells_who_is_left(tmp_path):
+def test_remove_member_returns_the_remaining_members(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            told = await node.call("cluster", "RemoveMember", name="n2")
-            assert [member.name for member in told.members] == ["n1"]
-            refused = await node.expect_error("cluster", "RemoveMember", name="n7")
-            assert refused.reason == "REASON_MEMBERSHIP_REFUSED"
+            response = await node.call("cluster", "RemoveMember", name="n2")
+            assert [member.name for member in response.members] == ["n1"]
+            error = await node.expect_error("cluster", "RemoveMember", name="n7")
+            assert error.reason == "REASON_MEMBERSHIP_REFUSED"
 
     run(scenario)
 
 
-def test_a_leader_that_is_to_be_removed_hands_over_and_names_the_next(tmp_path):
+def test_removing_the_leader_transfers_leadership_first(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.expect_error("cluster", "RemoveMember", name="n1")
-            assert refused.reason == "REASON_NOT_LEADER"
-            assert (refused.details.leader.name, refused.details.leader.address) == (
+            error = await node.expect_error("cluster", "RemoveMember", name="n1")
+            assert error.reason == "REASON_NOT_LEADER"
+            assert (error.details.leader.name, error.details.leader.address) == (
                 "n2",
                 "127.0.0.1:22",
             )
@@ -83,13 +87,17 @@ def test_a_leader_that_is_to_be_removed_hands_over_and_names_the_next(tmp_path):
     run(scenario)
 
 
-def test_leadership_is_handed_over(tmp_path):
+def test_transfer_leadership(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            told = await node.call("cluster", "TransferLeadership")
-            assert (told.leader_name, told.leader_address, told.term) == ("n2", "127.0.0.1:22", 2)
-            refused = await node.expect_error("cluster", "TransferLeadership", name="n1")
-            assert refused.reason == "REASON_NOT_LEADER"
+            response = await node.call("cluster", "TransferLeadership")
+            assert (response.leader_name, response.leader_address, response.term) == (
+                "n2",
+                "127.0.0.1:22",
+                2,
+            )
+            error = await node.expect_error("cluster", "TransferLeadership", name="n1")
+            assert error.reason == "REASON_NOT_LEADER"
 
     run(scenario)
 
@@ -108,11 +116,11 @@ def test_leadership_is_handed_over(tmp_path):
         ("TransferLeadership", {"name": "\x00"}),
     ],
 )
-def test_a_request_that_makes_no_sense_is_refused_in_words(tmp_path, name, fields):
+def test_invalid_request_is_rejected(tmp_path, name, fields):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.expect_error("cluster", name, **fields)
-            assert refused.code is Code.INVALID_ARGUMENT
+            error = await node.expect_error("cluster", name, **fields)
+            assert error.code is Code.INVALID_ARGUMENT
 
     run(scenario)
 
@@ -126,25 +134,25 @@ def test_only_the_leader_changes_members(tmp_path):
                 ("RemoveMember", {"name": "n2"}),
                 ("TransferLeadership", {}),
             ):
-                refused = await node.expect_error("cluster", name, **fields)
-                assert refused.reason == "REASON_NOT_LEADER"
+                error = await node.expect_error("cluster", name, **fields)
+                assert error.reason == "REASON_NOT_LEADER"
 
     run(scenario)
 
 
-def test_health_means_able_to_answer(tmp_path):
+def test_health_reflects_ability_to_serve(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             health = health_pb2_grpc.HealthStub(node.channel)
 
             async def statuses(names):
                 await node.server.refresh_health()
-                answers = [
+                responses = [
                     await health.Check(health_pb2.HealthCheckRequest(service=name))
                     for name in names
                 ]
                 return [
-                    health_pb2.HealthCheckResponse.ServingStatus.Name(a.status) for a in answers
+                    health_pb2.HealthCheckResponse.ServingStatus.Name(a.status) for a in responses
                 ]
 
             names = ["", *(SERVICES[name] for name in ("v1", "state", "history", "cluster"))]
@@ -154,9 +162,9 @@ def test_health_means_able_to_answer(tmp_path):
             assert await statuses(names) == no_leader
             node.consensus.follow(node.consensus.other)
             assert await statuses(names) == ["SERVING"] * 5
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as error:
                 await health.Check(health_pb2.HealthCheckRequest(service="nobody"))
-            assert refused.value.code() is Code.NOT_FOUND
+            assert error.value.code() is Code.NOT_FOUND
             await node.node.drain()
             assert await statuses(names) == ["NOT_SERVING"] * 5
 
@@ -168,11 +176,11 @@ def test_reflection_lists_the_services_and_unknown_methods_are_unimplemented(tmp
         async with serving(tmp_path) as node:
             reflection = reflection_pb2_grpc.ServerReflectionStub(node.channel)
             request = reflection_pb2.ServerReflectionRequest(list_services="")
-            async for answer in reflection.ServerReflectionInfo(iter([request])):
-                listed = {told.name for told in answer.list_services_response.service}
+            async for response in reflection.ServerReflectionInfo(iter([request])):
+                listed = {result.name for result in response.list_services_response.service}
             assert set(SERVICES.values()) | {"grpc.health.v1.Health"} <= listed
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as error:
                 await node.channel.unary_unary("/statehouse.v2.StateService/Nothing")(b"")
-            assert refused.value.code() is Code.UNIMPLEMENTED
+            assert error.value.code() is Code.UNIMPLEMENTED
 
     run(scenario)

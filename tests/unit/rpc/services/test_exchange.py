@@ -1,4 +1,4 @@
-"""One stream, many calls: each answered by itself, proposed and proven together, and bounded."""
+"""Exchange streams: calls fail independently, are batched, and use bounded memory."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Stream:
         await self.call.write(EXCHANGE.request(calls=calls).SerializeToString())
 
     async def replies(self, count):
-        """So many replies, by their id."""
+        """Read this many replies, keyed by call ID."""
         found = {}
         while len(found) < count:
             message = await self.call.read()
@@ -63,7 +63,7 @@ class Stream:
         return await self.replies(len(calls))
 
     async def end(self):
-        """The code and details of the end, after whatever is still told."""
+        """The stream's final code and details, after any remaining replies."""
         with contextlib.suppress(grpc.aio.AioRpcError):
             while await self.call.read() is not grpc.aio.EOF:
                 pass
@@ -84,31 +84,31 @@ def reason(reply):
     return common.Reason.Name(reply.error.reason)
 
 
-def test_commits_and_reads_of_one_message_are_answered_each_under_its_id(tmp_path):
+def test_each_call_gets_a_reply_with_its_id(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (_, stream):
-            told = await stream.ask(commit(1, "1", key="k"), commit(2, "2", key="j"))
-            assert {told[1].commit.commit_ts, told[2].commit.commit_ts} == {1, 2}
-            told = await stream.ask(
+            response = await stream.ask(commit(1, "1", key="k"), commit(2, "2", key="j"))
+            assert {response[1].commit.commit_ts, response[2].commit.commit_ts} == {1, 2}
+            response = await stream.ask(
                 get(7),
                 get(8, key="j"),
                 get(9, version=1),
                 get(10, consistency="CONSISTENCY_STALE"),
                 {"id": 11, "get_many": {"namespace": "ns", "agent_id": "a", "keys": ["j", "k"]}},
             )
-            assert [told[n].get.record.value.json for n in (7, 8, 9, 10)] == [
+            assert [response[n].get.record.value.json for n in (7, 8, 9, 10)] == [
                 b"1",
                 b"2",
                 b"1",
                 b"1",
             ]
-            assert [record.value.json for record in told[11].get_many.records] == [b"2", b"1"]
-            assert {told[7].get.served_at, told[11].get_many.served_at} == {2}
+            assert [record.value.json for record in response[11].get_many.records] == [b"2", b"1"]
+            assert {response[7].get.served_at, response[11].get_many.served_at} == {2}
 
     run(scenario)
 
 
-def test_the_reads_of_a_message_share_a_barrier_and_its_commits_one_waking(tmp_path):
+def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             groups = []
@@ -128,7 +128,7 @@ def test_the_reads_of_a_message_share_a_barrier_and_its_commits_one_waking(tmp_p
 def test_a_call_that_fails_fails_alone(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (_, stream):
-            told = await stream.ask(
+            response = await stream.ask(
                 commit(1),
                 commit(2, preconditions=[{**KEY, "version": 9}]),
                 commit(3, text='"' + "x" * limits.VALUE_BYTES_MAX + '"'),
@@ -141,11 +141,11 @@ def test_a_call_that_fails_fails_alone(tmp_path):
                 commit(10, key="j"),
                 get(11),
             )
-            assert told[1].commit.commit_ts == 1
-            assert told[10].commit.commit_ts == 2
-            assert told[11].HasField("get")
-            found = {n: reason(told[n]).removeprefix("REASON_") for n in range(2, 10)}
-            assert found == {
+            assert response[1].commit.commit_ts == 1
+            assert response[10].commit.commit_ts == 2
+            assert response[11].HasField("get")
+            results = {n: reason(response[n]).removeprefix("REASON_") for n in range(2, 10)}
+            assert results == {
                 2: "CONFLICT",
                 3: "TOO_LARGE",
                 4: "INVALID_ARGUMENT",
@@ -155,41 +155,41 @@ def test_a_call_that_fails_fails_alone(tmp_path):
                 8: "INVALID_ARGUMENT",
                 9: "TOO_LARGE",
             }
-            assert told[2].error.conflicts[0].actual_version == 1
-            assert told[3].error.limit.name == "value_bytes_max"
-            assert told[2].code == grpc.StatusCode.ABORTED.value[0]
+            assert response[2].error.conflicts[0].actual_version == 1
+            assert response[3].error.limit.name == "value_bytes_max"
+            assert response[2].code == grpc.StatusCode.ABORTED.value[0]
 
     run(scenario)
 
 
-def test_a_repeated_op_id_gets_the_first_answer(tmp_path):
+def test_repeated_op_id_returns_the_first_result(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             node.consensus.drop_responses = 1
-            told = await stream.ask(commit(1, sequence=5))
-            assert reason(told[1]) == "REASON_OUTCOME_UNKNOWN"
-            told = await stream.ask(commit(2, sequence=5), commit(3, "2", sequence=5))
-            assert told[2].commit.commit_ts == 1
-            assert reason(told[3]) == "REASON_OP_ID_REUSED"
+            response = await stream.ask(commit(1, sequence=5))
+            assert reason(response[1]) == "REASON_OUTCOME_UNKNOWN"
+            response = await stream.ask(commit(2, sequence=5), commit(3, "2", sequence=5))
+            assert response[2].commit.commit_ts == 1
+            assert reason(response[3]) == "REASON_OP_ID_REUSED"
 
     run(scenario)
 
 
-def test_a_node_that_does_not_lead_tells_each_call_who_does(tmp_path):
+def test_follower_redirects_each_call(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             await stream.ask(commit(1))
             node.consensus.follow(node.consensus.other)
-            told = await stream.ask(commit(2), get(3), get(4, consistency="CONSISTENCY_STALE"))
+            response = await stream.ask(commit(2), get(3), get(4, consistency="CONSISTENCY_STALE"))
             for number in (2, 3):
-                assert reason(told[number]) == "REASON_NOT_LEADER"
-                assert told[number].error.leader.address == "127.0.0.1:22"
-            assert told[4].get.record.version == 1
+                assert reason(response[number]) == "REASON_NOT_LEADER"
+                assert response[number].error.leader.address == "127.0.0.1:22"
+            assert response[4].get.record.version == 1
 
     run(scenario)
 
 
-def test_a_fault_is_internal_and_tells_nothing_of_the_inside(tmp_path):
+def test_bug_is_reported_as_internal_without_details(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
 
@@ -197,30 +197,30 @@ def test_a_fault_is_internal_and_tells_nothing_of_the_inside(tmp_path):
                 raise LookupError("secret inside")
 
             node.node.view = broken
-            told = await stream.ask(get(1))
-            assert reason(told[1]) == "REASON_INTERNAL"
-            assert "secret" not in told[1].error.message
+            response = await stream.ask(get(1))
+            assert reason(response[1]) == "REASON_INTERNAL"
+            assert "secret" not in response[1].error.message
 
     run(scenario)
 
 
-def test_a_full_queue_refuses_only_what_it_cannot_hold(tmp_path, monkeypatch):
+def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "QUEUE_TRANSACTIONS_MAX", 2)
 
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(*[commit(n) for n in range(1, 5)])
-            told = await stream.replies(2)
-            assert {reason(reply) for reply in told.values()} == {"REASON_OVERLOADED"}
-            assert set(told) == {3, 4}
+            response = await stream.replies(2)
+            assert {reason(reply) for reply in response.values()} == {"REASON_OVERLOADED"}
+            assert set(response) == {3, 4}
             node.consensus.release()
             assert set(await stream.replies(2)) == {1, 2}
 
     run(scenario)
 
 
-def test_beyond_the_calls_under_way_a_stream_is_not_read_on(tmp_path, monkeypatch):
+def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
     async def scenario():
@@ -242,8 +242,8 @@ def test_beyond_the_calls_under_way_a_stream_is_not_read_on(tmp_path, monkeypatc
     run(scenario)
 
 
-def test_a_stream_whose_answers_are_not_read_is_not_read_on(tmp_path, monkeypatch):
-    """Answers to commits may take a megabyte each, and a client a thousand of them."""
+def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
+    """A commit reply may be a megabyte, and a client may have a thousand pending."""
     monkeypatch.setattr(exchange_module, "_UNSENT_BYTES_MAX", 100)
 
     async def scenario():
@@ -273,22 +273,22 @@ def test_a_stream_whose_answers_are_not_read_is_not_read_on(tmp_path, monkeypatc
     run(scenario)
 
 
-def test_a_call_that_is_none_fails_alone(tmp_path):
+def test_malformed_call_fails_alone(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (_, stream):
             good = state_pb2.Call(**get(2)).SerializeToString()
-            # Number 3 holds a commit that is none.
+            # Call 3 holds a malformed commit.
             calls = [b"\xff\xff", b"\x08\x03\x12\x01\xff", good]
             request = state_pb2.EncodedExchangeRequest(calls=calls)
             await stream.call.write(request.SerializeToString())
-            told = await stream.replies(3)
-            assert {reason(told[0]), reason(told[3])} == {"REASON_INVALID_ARGUMENT"}
-            assert told[2].HasField("get")
+            response = await stream.replies(3)
+            assert {reason(response[0]), reason(response[3])} == {"REASON_INVALID_ARGUMENT"}
+            assert response[2].HasField("get")
 
     run(scenario)
 
 
-def test_a_message_of_too_many_calls_ends_the_stream_in_words(tmp_path, monkeypatch):
+def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
     async def scenario():
@@ -301,7 +301,7 @@ def test_a_message_of_too_many_calls_ends_the_stream_in_words(tmp_path, monkeypa
     run(scenario)
 
 
-def test_garbage_ends_the_stream_after_what_came_before_is_answered(tmp_path):
+def test_garbage_ends_the_stream_after_earlier_replies(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             node.consensus.hold = True
@@ -318,7 +318,7 @@ def test_garbage_ends_the_stream_after_what_came_before_is_answered(tmp_path):
     run(scenario)
 
 
-def test_a_client_that_has_no_more_calls_still_gets_its_answers(tmp_path):
+def test_half_closed_stream_still_gets_its_replies(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             node.consensus.hold = True
@@ -333,7 +333,7 @@ def test_a_client_that_has_no_more_calls_still_gets_its_answers(tmp_path):
     run(scenario)
 
 
-def test_a_stopping_node_answers_what_it_took_and_ends_the_streams(tmp_path):
+def test_stopping_node_completes_accepted_calls_and_ends_streams(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             idle = Stream(node)
@@ -352,18 +352,18 @@ def test_a_stopping_node_answers_what_it_took_and_ends_the_streams(tmp_path):
     run(scenario)
 
 
-def test_a_draining_node_refuses_new_calls_of_a_stream(tmp_path):
+def test_draining_node_rejects_new_calls(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             await stream.ask(commit(1))
             await node.node.drain()
-            told = await stream.ask(commit(2), get(3))
-            assert {reason(reply) for reply in told.values()} == {"REASON_SHUTTING_DOWN"}
+            response = await stream.ask(commit(2), get(3))
+            assert {reason(reply) for reply in response.values()} == {"REASON_SHUTTING_DOWN"}
 
     run(scenario)
 
 
-def test_a_client_that_leaves_takes_nothing_of_the_node_with_it(tmp_path):
+def test_disconnected_client_leaks_nothing(tmp_path):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             node.consensus.hold = True
@@ -375,14 +375,14 @@ def test_a_client_that_leaves_takes_nothing_of_the_node_with_it(tmp_path):
                 await stream.call.wait_for_connection()
             node.consensus.release()
             other = Stream(node)
-            told = await other.ask(commit(1), commit(2, key="j"))
-            assert (told[1].commit.commit_ts, told[2].commit.commit_ts) == (1, 2)
+            response = await other.ask(commit(1), commit(2, key="j"))
+            assert (response[1].commit.commit_ts, response[2].commit.commit_ts) == (1, 2)
 
     run(scenario)
 
 
 def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_others(tmp_path):
-    """Otherwise reads wait for ever once enough clients have gone."""
+    """Otherwise reads block indefinitely once enough clients have disconnected."""
 
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
@@ -405,14 +405,14 @@ def test_a_stale_read_does_not_wait_for_what_another_one_has_seen(tmp_path):
         async with exchanging(tmp_path) as (_, stream):
             await stream.ask(commit(1))
             stale = {"consistency": "CONSISTENCY_STALE"}
-            told = await stream.ask(get(1, **stale, at_least=1), get(2, **stale, at_least=99))
-            assert told[1].get.record.version == 1
-            assert reason(told[2]) == "REASON_NOT_READY"
+            response = await stream.ask(get(1, **stale, at_least=1), get(2, **stale, at_least=99))
+            assert response[1].get.record.version == 1
+            assert reason(response[2]) == "REASON_NOT_READY"
 
     run(scenario)
 
 
-def test_proven_reads_share_a_view_but_one_that_takes_long_holds_up_no_other(tmp_path, monkeypatch):
+def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, monkeypatch):
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             await stream.ask(commit(1))
@@ -426,9 +426,9 @@ def test_proven_reads_share_a_view_but_one_that_takes_long_holds_up_no_other(tmp
             before = node.consensus.barriers
             long = get(2, agent_id="long", verified={})
             await stream.send(long, get(3, verified={}), get(4, verified={}))
-            told = await stream.replies(2)
-            assert [told[n].get.record.version for n in (3, 4)] == [1, 1]
-            assert told[3].get.verified
+            response = await stream.replies(2)
+            assert [response[n].get.record.version for n in (3, 4)] == [1, 1]
+            assert response[3].get.verified
             assert node.consensus.barriers <= before + 2
             may_end.set()
             assert not (await stream.replies(1))[2].get.record.version
@@ -436,7 +436,7 @@ def test_proven_reads_share_a_view_but_one_that_takes_long_holds_up_no_other(tmp
     run(scenario)
 
 
-def test_a_stream_that_ends_amid_a_message_answers_what_it_took(tmp_path, monkeypatch):
+def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
 
     async def scenario():
@@ -457,8 +457,8 @@ def test_replies_larger_than_one_message_come_in_several(tmp_path):
             for number in (1, 2, 3):
                 await stream.ask(commit(number, text, key=f"k{number}"))
             asked = {"namespace": "ns", "agent_id": "a", "keys": ["k1", "k2", "k3"]}
-            told = await stream.ask(*[{"id": n, "get_many": asked} for n in range(1, 6)])
-            for reply in told.values():
+            response = await stream.ask(*[{"id": n, "get_many": asked} for n in range(1, 6)])
+            for reply in response.values():
                 assert [len(record.value.json) for record in reply.get_many.records] == [
                     len(text)
                 ] * 3
@@ -466,9 +466,7 @@ def test_replies_larger_than_one_message_come_in_several(tmp_path):
     run(scenario)
 
 
-def test_answers_to_commits_come_in_several_messages_when_they_tell_many_versions(
-    tmp_path, monkeypatch
-):
+def test_commit_replies_with_many_versions_are_split(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.rpc.backpressure.replies._COMMITTED_BYTES_MAX", 40)
 
     async def scenario():
@@ -482,13 +480,15 @@ def test_answers_to_commits_come_in_several_messages_when_they_tell_many_version
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0)
             node.consensus.release()
-            told = await stream.replies(8)
-            assert [told[n].commit.versions for n in range(1, 8)] == [[n] * 3 for n in range(1, 8)]
+            response = await stream.replies(8)
+            assert [response[n].commit.versions for n in range(1, 8)] == [
+                [n] * 3 for n in range(1, 8)
+            ]
 
     run(scenario)
 
 
-def test_answers_to_commits_come_in_several_messages_when_they_tell_long_keys(tmp_path):
+def test_commit_replies_with_long_keys_are_split(tmp_path):
     """Together they are larger than any message may be."""
 
     async def scenario():
@@ -502,13 +502,13 @@ def test_answers_to_commits_come_in_several_messages_when_they_tell_long_keys(tm
             while len(node.consensus.held) < 45:
                 await asyncio.sleep(0)
             node.consensus.release()
-            told = await stream.replies(45)
-            assert {len(reply.commit.results) for reply in told.values()} == {100}
+            response = await stream.replies(45)
+            assert {len(reply.commit.results) for reply in response.values()} == {100}
 
     run(scenario)
 
 
-def test_the_calls_of_a_large_message_leave_the_loop_to_others_in_between(tmp_path, monkeypatch):
+def test_large_message_yields_to_the_event_loop(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
 
     async def scenario():
@@ -527,7 +527,7 @@ def test_the_calls_of_a_large_message_leave_the_loop_to_others_in_between(tmp_pa
     run(scenario)
 
 
-def test_a_client_that_takes_no_replies_is_given_up(tmp_path, monkeypatch):
+def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.rpc.backpressure.response_budget._GIVE_UP_S", 0.0)
 
     async def one_message():
@@ -537,7 +537,7 @@ def test_a_client_that_takes_no_replies_is_given_up(tmp_path, monkeypatch):
     class Deaf:
         """A context whose writes never end."""
 
-        refused = None
+        error = None
         requests = one_message()
 
         def peer(self):

@@ -33,33 +33,33 @@ CALLS = {
     "PreviewErasure": AGENT,
     "Verify": {},
 }
-"""A call of every method that makes sense on any history."""
+"""A request for every method that is valid on any history."""
 
 
 async def ask(node, name, /, **fields):
     """The response of a unary call, the only message of a streamed one."""
-    answer = await node.call("history", name, **fields)
-    if isinstance(answer, list):
-        (answer,) = answer
-    return answer
+    response = await node.call("history", name, **fields)
+    if isinstance(response, list):
+        (response,) = response
+    return response
 
 
 def places(versions):
-    return [(told.record.version, told.record.commit_ts) for told in versions]
+    return [(response.record.version, response.record.commit_ts) for response in versions]
 
 
-def test_every_method_answers_about_nothing_and_tells_what_it_speaks_for(tmp_path):
+def test_every_method_works_on_an_empty_store_and_reports_served_at(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             assert set(CALLS) == set(methods(HISTORY_SERVICE))
             for name, fields in CALLS.items():
-                answer = await ask(node, name, **fields)
-                assert name == "Verify" or answer.served_at == 0
+                response = await ask(node, name, **fields)
+                assert name == "Verify" or response.served_at == 0
 
     run(scenario)
 
 
-def test_a_point_is_resolved_to_its_commit_and_its_place_in_the_chain(tmp_path):
+def test_resolve_returns_the_commit_and_its_chain_hash(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             first = await node.commit(("a", "k", "1"))
@@ -86,19 +86,19 @@ def test_a_point_is_resolved_to_its_commit_and_its_place_in_the_chain(tmp_path):
     run(scenario)
 
 
-def test_the_versions_of_a_key_come_with_who_made_them_and_why(tmp_path):
+def test_versions_include_their_metadata(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"), metadata={"actor": "me"}, txn_id="first")
             await node.commit(("a", "other", "1"))
             await node.commit(("a", "k", None))
             await node.commit(("a", "k", b"raw"), metadata={"run_id": "r"})
-            told = (await ask(node, "Versions", **KEY)).versions
-            assert places(told) == [(1, 1), (2, 3), (3, 4)]
-            assert [version.record.exists for version in told] == [True, False, True]
-            assert (told[0].txn_id, told[0].metadata.actor) == ("first", "me")
-            assert (told[2].record.value.raw, told[2].metadata.run_id) == (b"raw", "r")
-            assert {version.agent_id for version in told} == {"a"}
+            response = (await ask(node, "Versions", **KEY)).versions
+            assert places(response) == [(1, 1), (2, 3), (3, 4)]
+            assert [version.record.exists for version in response] == [True, False, True]
+            assert (response[0].txn_id, response[0].metadata.actor) == ("first", "me")
+            assert (response[2].record.value.raw, response[2].metadata.run_id) == (b"raw", "r")
+            assert {version.agent_id for version in response} == {"a"}
             for expected, fields in (
                 ([3, 2, 1], {"newest_first": True}),
                 ([3], {"newest_first": True, "limit": 1}),
@@ -107,8 +107,8 @@ def test_the_versions_of_a_key_come_with_who_made_them_and_why(tmp_path):
                 ([2, 3], {"start": {"commit_ts": 2}, "end": {"commit_ts": 99}}),
                 ([], {"start": {"commit_ts": 99}}),
             ):
-                told = (await ask(node, "Versions", **KEY, **fields)).versions
-                assert [version.record.version for version in told] == expected
+                response = (await ask(node, "Versions", **KEY, **fields)).versions
+                assert [version.record.version for version in response] == expected
 
     run(scenario)
 
@@ -120,19 +120,19 @@ def test_a_page_of_versions_begins_in_the_middle_of_a_commit(tmp_path):
             await node.commit(("a", "k", "2"), ("a", "k", "3"), ("a", "k", "4"))
             await node.commit(("a", "k", "5"))
             for newest_first, whole in ((False, [1, 2, 3, 4, 5]), (True, [5, 4, 3, 2, 1])):
-                for place, after in enumerate(whole, 1):
+                for position, after in enumerate(whole, 1):
                     fields = {**KEY, "after_version": after, "newest_first": newest_first}
                     rest = (await ask(node, "Versions", **fields)).versions
-                    assert [row.record.version for row in rest] == whole[place:]
+                    assert [row.record.version for row in rest] == whole[position:]
                     first = (await ask(node, "Versions", **fields, limit=1)).versions
-                    assert [row.record.version for row in first] == whole[place : place + 1]
+                    assert [row.record.version for row in first] == whole[position : position + 1]
             beyond = await ask(node, "Versions", **KEY, after_version=9)
             assert not beyond.versions
 
     run(scenario)
 
 
-def test_pages_of_versions_stay_in_one_life_of_the_agent(tmp_path):
+def test_version_pages_stay_in_one_generation(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for agent in "aapp":
@@ -140,7 +140,7 @@ def test_pages_of_versions_stay_in_one_life_of_the_agent(tmp_path):
             await node.commit({"namespace": "ns", "agent_id": "a", "mark": {"removal": {}}})
             await node.commit(fork("a", "p", 4))
             for end, commits in ({}, [4, 3]), ({"end": {"commit_ts": 2}}, [2, 1]):
-                found, after = [], 0
+                results, after = [], 0
                 while page := (
                     await ask(
                         node,
@@ -152,9 +152,9 @@ def test_pages_of_versions_stay_in_one_life_of_the_agent(tmp_path):
                         after_version=after,
                     )
                 ).versions:
-                    found.append(page[0].record.commit_ts)
+                    results.append(page[0].record.commit_ts)
                     after = page[0].record.version
-                assert found == commits
+                assert results == commits
 
     run(scenario)
 
@@ -191,14 +191,14 @@ def test_blame_names_the_commit_of_each_key_and_of_each_field(tmp_path):
             await node.commit(("a", "j", "[1]"))
             await node.commit(("a", "gone", "1"))
             await node.commit(("a", "gone", None))
-            told = (await ask(node, "Blame", **AGENT, fields=True)).keys
-            assert [(key.last.record.key, key.last.record.commit_ts) for key in told] == [
+            response = (await ask(node, "Blame", **AGENT, fields=True)).keys
+            assert [(key.last.record.key, key.last.record.commit_ts) for key in response] == [
                 ("j", 3),
                 ("k", 2),
             ]
-            assert not told[0].fields
+            assert not response[0].fields
             assert [
-                (field.field, field.commit_ts, field.metadata.actor) for field in told[1].fields
+                (field.field, field.commit_ts, field.metadata.actor) for field in response[1].fields
             ] == [("x", 1, "one"), ("y", 2, "two")]
             plain = (await ask(node, "Blame", **AGENT, prefix="k")).keys
             assert [(key.last.record.key, len(key.fields)) for key in plain] == [("k", 0)]
@@ -232,19 +232,19 @@ def test_an_explanation_leads_from_a_value_back_to_its_roots(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await reasoned(node)
-            answer = await ask(node, "Explain", **KEY)
-            assert not answer.truncated
-            told = [(commit.event.commit_ts, commit.distance) for commit in answer.commits]
-            assert told == [(4, 0), (3, 1), (2, 2), (1, 2)]
+            response = await ask(node, "Explain", **KEY)
+            assert not response.truncated
+            result = [(commit.event.commit_ts, commit.distance) for commit in response.commits]
+            assert result == [(4, 0), (3, 1), (2, 2), (1, 2)]
             reads = [
                 (read.agent_id, read.key, read.version, read.commit_ts)
-                for read in answer.commits[1].reads
+                for read in response.commits[1].reads
             ]
             assert reads == [("a", "source", 1, 1), ("a", "nothing", 0, 0)]
-            assert answer.commits[1].event.metadata.reason == "because"
+            assert response.commits[1].event.metadata.reason == "because"
             values = {
                 operation.key: operation.value.json
-                for operation in answer.commits[0].event.operations
+                for operation in response.commits[0].event.operations
             }
             assert values == {"k": b"1", "unasked": b""}
 
@@ -268,8 +268,8 @@ def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
             await node.commit(("a", "policy", f'"{"x" * 1000}"'), ("a", "unread", "1"))
             read = [{**AGENT, "key": "policy", "version": 1}]
             await node.commit(("a", "k", f'"{"y" * 1000}"'), preconditions=read)
-            answer = await ask(node, "Explain", **KEY)
-            decision, policy = [commit.event.operations for commit in answer.commits]
+            response = await ask(node, "Explain", **KEY)
+            decision, policy = [commit.event.operations for commit in response.commits]
             assert len(decision[0].value.json) == 1002
             assert policy[0].value.preview.size_bytes == 1002
             assert policy[0].value.preview.start.startswith(b'"xxx')
@@ -278,54 +278,54 @@ def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
     run(scenario)
 
 
-def test_an_explanation_tells_when_there_is_more_than_the_limit_allows(tmp_path):
+def test_explain_reports_truncation(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await reasoned(node)
             for limit, expected, truncated in ((1, [4], True), (3, [4, 3, 2], True), (4, 4, False)):
                 pages = await node.call("history", "Explain", **KEY, limit=limit)
-                told = [commit.event.commit_ts for page in pages for commit in page.commits]
-                assert told == ([4, 3, 2, 1] if expected == 4 else expected)
+                response = [commit.event.commit_ts for page in pages for commit in page.commits]
+                assert response == ([4, 3, 2, 1] if expected == 4 else expected)
                 assert pages[-1].truncated is truncated
             never = await ask(node, "Explain", **{**KEY, "key": "never"})
             assert not never.commits
-            refused = await node.expect_error(
+            error = await node.expect_error(
                 "history", "Explain", **KEY, limit=limits.EXPLAIN_COMMITS_MAX + 1
             )
-            assert refused.details.limit.name == "explain_commits_max"
+            assert error.details.limit.name == "explain_commits_max"
 
     run(scenario)
 
 
-def test_an_explanation_passes_through_marks(tmp_path):
+def test_explain_follows_system_records(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "source", "1"))
             await node.commit(label("a", "x", 1), cursor("mine", 1))
             await node.commit(("a", "k", "1"), metadata={"caused_by": [2]})
-            answer = await ask(node, "Explain", **KEY)
-            marks = [operation.mark for operation in answer.commits[1].event.operations]
+            response = await ask(node, "Explain", **KEY)
+            marks = [operation.mark for operation in response.commits[1].event.operations]
             assert (marks[0].label.name, marks[0].label.commit_ts) == ("x", 1)
             assert (marks[1].cursor.name, marks[1].cursor.through) == ("mine", 1)
 
     run(scenario)
 
 
-def test_a_diff_tells_what_was_added_removed_and_changed(tmp_path):
+def test_diff_reports_added_removed_and_changed_keys(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "same", "1"), ("a", "gone", "1"), ("a", "new", "1"))
             await node.commit(("a", "gone", None), ("a", "new", "2"), ("a", "added", b"x"))
             await node.commit(("b", "same", "1"), ("b", "new", "9"))
-            told = await ask(node, "Diff", **AGENT, a={"commit_ts": 1})
-            assert (told.a, told.b, told.served_at) == (1, 3, 3)
-            assert [(key.key, key.a.exists, key.b.exists) for key in told.keys] == [
+            response = await ask(node, "Diff", **AGENT, a={"commit_ts": 1})
+            assert (response.a, response.b, response.served_at) == (1, 3, 3)
+            assert [(key.key, key.a.exists, key.b.exists) for key in response.keys] == [
                 ("added", False, True),
                 ("gone", True, False),
                 ("new", True, True),
             ]
-            assert (told.keys[2].a.value.json, told.keys[2].b.value.json) == (b"1", b"2")
-            assert (told.keys[2].a.version, told.keys[2].b.commit_ts) == (1, 2)
+            assert (response.keys[2].a.value.json, response.keys[2].b.value.json) == (b"1", b"2")
+            assert (response.keys[2].a.version, response.keys[2].b.commit_ts) == (1, 2)
             others = await ask(node, "Diff", **AGENT, other_agent_id="b", prefix="n")
             assert [(key.key, key.b.value.json) for key in others.keys] == [("new", b"9")]
             none = await ask(node, "Diff", **AGENT, a={"commit_ts": 2}, b={"commit_ts": 2})
@@ -340,7 +340,7 @@ def test_points_of_a_diff_are_labels_of_the_agent_on_their_own_side(tmp_path):
             await node.commit(("a", "k", "1"))
             await node.commit(("b", "k", "2"))
             await node.commit(label("a", "mine", 1), label("b", "theirs", 2))
-            told = await ask(
+            response = await ask(
                 node,
                 "Diff",
                 **AGENT,
@@ -348,9 +348,9 @@ def test_points_of_a_diff_are_labels_of_the_agent_on_their_own_side(tmp_path):
                 other_agent_id="b",
                 b={"label": "theirs"},
             )
-            assert (told.a, told.b) == (1, 2)
-            refused = await node.expect_error("history", "Diff", **AGENT, b={"label": "theirs"})
-            assert refused.reason == "REASON_LABEL_NOT_FOUND"
+            assert (response.a, response.b) == (1, 2)
+            error = await node.expect_error("history", "Diff", **AGENT, b={"label": "theirs"})
+            assert error.reason == "REASON_LABEL_NOT_FOUND"
 
     run(scenario)
 
@@ -363,12 +363,12 @@ def test_labels_are_listed_with_the_commit_that_set_them(tmp_path):
             await node.commit(label("a", "z", 2))
             await node.commit(label("a", "gone", 1))
             await node.commit(label("a", "gone", 0))
-            told = (await ask(node, "ListLabels", **AGENT)).labels
-            assert [(row.name, row.commit_ts, row.version, row.set_at) for row in told] == [
+            response = (await ask(node, "ListLabels", **AGENT)).labels
+            assert [(row.name, row.commit_ts, row.version, row.set_at) for row in response] == [
                 ("b", 1, 1, 2),
                 ("z", 2, 2, 3),
             ]
-            assert told[0].set_at_us == set_at.committed_at_us
+            assert response[0].set_at_us == set_at.committed_at_us
 
     run(scenario)
 
@@ -387,14 +387,14 @@ def test_every_read_takes_a_label_for_a_point(tmp_path):
             for service, name in (("state", "Scan"), ("state", "ListKeys"), ("history", "Blame")):
                 (page,) = await node.call(service, name, **AGENT, at=at)
                 assert page.served_at == 1
-            refused = await node.expect_error("state", "Get", **KEY, at={"label": "never"})
-            assert (refused.code, refused.reason) == (Code.NOT_FOUND, "REASON_LABEL_NOT_FOUND")
-            assert "'then'" in refused.text
+            error = await node.expect_error("state", "Get", **KEY, at={"label": "never"})
+            assert (error.code, error.reason) == (Code.NOT_FOUND, "REASON_LABEL_NOT_FOUND")
+            assert "'then'" in error.text
 
     run(scenario)
 
 
-def test_a_fork_tells_where_it_comes_from_and_the_parent_which_forks_it_has(tmp_path):
+def test_lineage_reports_ancestry_and_forks(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -410,7 +410,7 @@ def test_a_fork_tells_where_it_comes_from_and_the_parent_which_forks_it_has(tmp_
             assert not parent.ancestry
             assert [point.agent_id for point in parent.forks] == ["b"]
             versions = (await ask(node, "Versions", **{**KEY, "agent_id": "b"})).versions
-            assert [(told.agent_id, told.record.version) for told in versions] == [
+            assert [(response.agent_id, response.record.version) for response in versions] == [
                 ("a", 1),
                 ("b", 2),
             ]
@@ -420,7 +420,7 @@ def test_a_fork_tells_where_it_comes_from_and_the_parent_which_forks_it_has(tmp_
     run(scenario)
 
 
-def test_a_cursor_tells_how_far_it_is_whether_it_exists_and_its_version(tmp_path):
+def test_cursor_reports_position_existence_and_version(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             named = {"namespace": "ns", "name": "mine"}
@@ -436,12 +436,14 @@ def test_a_cursor_tells_how_far_it_is_whether_it_exists_and_its_version(tmp_path
             assert (gone.cursor.exists, gone.cursor.version, gone.cursor.set_at) == (False, 2, 0)
             assert gone.served_at == 3
             listed = await ask(node, "ListCursors", namespace="ns")
-            assert [(told.name, told.exists) for told in listed.cursors] == [("other", True)]
+            assert [(response.name, response.exists) for response in listed.cursors] == [
+                ("other", True)
+            ]
 
     run(scenario)
 
 
-def test_an_acknowledged_cursor_does_not_wake_the_followers_of_its_namespace(tmp_path):
+def test_acknowledged_cursor_does_not_wake_watchers(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             follow = node.stream("state", "Replay", namespace="ns", follow=True)
@@ -457,7 +459,7 @@ def test_an_acknowledged_cursor_does_not_wake_the_followers_of_its_namespace(tmp
     run(scenario)
 
 
-def test_the_record_is_verified_whole_in_part_or_for_an_agent(tmp_path):
+def test_verify_everything_a_suffix_or_one_agent(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for _ in range(5):
@@ -465,8 +467,12 @@ def test_the_record_is_verified_whole_in_part_or_for_an_agent(tmp_path):
                 await node.commit(("b", "k", "2"))
             (page,) = await node.call("state", "Replay", last=1)
             for fields, events in (({}, 10), ({"after": 4}, 6), (AGENT, 5)):
-                told = (await node.call("history", "Verify", **fields))[-1]
-                assert (told.events, told.finished, told.bad_commit_ts) == (events, True, 0)
+                response = (await node.call("history", "Verify", **fields))[-1]
+                assert (response.events, response.finished, response.bad_commit_ts) == (
+                    events,
+                    True,
+                    0,
+                )
             whole = (await node.call("history", "Verify"))[-1]
             assert (whole.through, whole.chain_hash) == (10, page.events[0].hash)
 
@@ -507,59 +513,59 @@ def test_the_record_is_verified_whole_in_part_or_for_an_agent(tmp_path):
         ("Verify", {"after": 9}, "FUTURE_POINT"),
     ],
 )
-def test_a_question_that_makes_no_sense_is_refused_in_words(tmp_path, name, fields, reason):
+def test_invalid_request_is_rejected(tmp_path, name, fields, reason):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await node.expect_error("history", name, **fields)
-            assert refused.reason == f"REASON_{reason}"
-            assert refused.text
+            error = await node.expect_error("history", name, **fields)
+            assert error.reason == f"REASON_{reason}"
+            assert error.text
 
     run(scenario)
 
 
-def test_a_follower_sends_its_callers_to_the_leader_unless_its_own_state_will_do(tmp_path):
+def test_follower_redirects_unless_the_read_is_stale(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             node.consensus.follow(node.consensus.other)
             for name, fields in CALLS.items():
                 if name == "Verify":
-                    told = await node.call("history", name)
-                    assert told[-1].events == 1
+                    response = await node.call("history", name)
+                    assert response[-1].events == 1
                     continue
-                refused = await node.expect_error("history", name, **fields)
-                assert refused.reason == "REASON_NOT_LEADER", name
-                assert refused.details.leader.address == "127.0.0.1:22"
+                error = await node.expect_error("history", name, **fields)
+                assert error.reason == "REASON_NOT_LEADER", name
+                assert error.details.leader.address == "127.0.0.1:22"
                 stale = await ask(node, name, **fields, consistency="CONSISTENCY_STALE")
                 assert stale.served_at == 1, name
 
     run(scenario)
 
 
-def test_a_row_that_fits_no_message_is_refused_by_its_limit(tmp_path):
+def test_oversized_row_is_rejected_with_its_limit(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             fields = ",".join(f'"{number}":1' for number in range(500))
             metadata = {"reason": "x" * 10_000}
             await node.commit(("a", "k", "{" + fields + "}"), metadata=metadata)
-            refused = await node.expect_error("history", "Blame", **AGENT, fields=True)
-            assert refused.details.limit.name == "blame_bytes_max"
-            assert refused.code is Code.INVALID_ARGUMENT
+            error = await node.expect_error("history", "Blame", **AGENT, fields=True)
+            assert error.details.limit.name == "blame_bytes_max"
+            assert error.code is Code.INVALID_ARGUMENT
             assert len((await ask(node, "Blame", **AGENT)).keys) == 1
 
     run(scenario)
 
 
-def test_now_may_come_from_a_client_whose_clock_is_a_little_ahead(tmp_path):
+def test_small_client_clock_skew_is_tolerated(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             time_us = time.time_ns() // 1000 + 100_000
-            found = await node.call("history", "Resolve", at={"time_us": time_us})
-            assert found.commit_ts == 1
+            results = await node.call("history", "Resolve", at={"time_us": time_us})
+            assert results.commit_ts == 1
             assert time.time_ns() // 1000 > time_us
-            refused = await node.expect_error("history", "Resolve", at={"time_us": time_us + 10**9})
-            assert refused.reason == "REASON_FUTURE_POINT"
+            error = await node.expect_error("history", "Resolve", at={"time_us": time_us + 10**9})
+            assert error.reason == "REASON_FUTURE_POINT"
 
     run(scenario)

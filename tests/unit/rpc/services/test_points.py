@@ -1,4 +1,4 @@
-"""What a point in history stands for, and the words for one that stands for nothing."""
+"""Resolving points in history, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_point_is_a_commit_a_time_or_a_label():
     assert state_at(label="before") == 2
 
 
-def test_the_future_is_refused_and_the_last_commit_told():
+def test_future_point_error_names_the_last_commit():
     assert refused(commit_ts=4) == (
         Reason.FUTURE_POINT,
         "commit_ts 4 is in the future; the last commit is 3",
@@ -65,7 +65,7 @@ def test_the_future_is_refused_and_the_last_commit_told():
     assert refused(time_us=NOW_US + 1)[0] is Reason.FUTURE_POINT
 
 
-def test_a_time_before_the_first_commit_is_told_when_history_begins():
+def test_time_before_the_first_commit_error_names_the_start_of_history():
     reason, text = refused(time_us=999)
     assert reason is Reason.BEFORE_BEGINNING
     assert "history begins at 1970-01-01T00:00:00.001000+00:00" in text
@@ -74,7 +74,7 @@ def test_a_time_before_the_first_commit_is_told_when_history_begins():
     assert "nothing is committed yet" in text
 
 
-def test_an_unknown_label_is_told_with_some_that_there_are():
+def test_unknown_label_error_lists_existing_labels():
     assert refused(label="x") == (
         Reason.LABEL_NOT_FOUND,
         "agent 'a' of namespace 'ns' has no label 'x'; it has 'before'",
@@ -90,7 +90,7 @@ def test_a_label_needs_its_agent(asked):
 
 
 @pytest.mark.parametrize("fields", [{}, {"time_us": -1}, {"time_us": 2**62}])
-def test_a_point_that_is_none_is_refused(fields):
+def test_invalid_point_is_rejected(fields):
     assert refused(**fields)[0] is Reason.INVALID_ARGUMENT
 
 

@@ -26,7 +26,7 @@ class Values:
         return Record(key, Kind.BYTES, bytes(1000), 1, 1, 1)
 
 
-def test_of_many_large_reads_at_once_few_take_memory(monkeypatch):
+def test_few_concurrent_large_reads_hold_memory(monkeypatch):
     monkeypatch.setattr(reads, "TURN_S", 0.0)
     monkeypatch.setattr(limits, "UNSENT_BYTES_MAX", 5_000)
     request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 9)
@@ -37,7 +37,7 @@ def test_of_many_large_reads_at_once_few_take_memory(monkeypatch):
         response = state_pb2.GetManyResponse()
         responses.append(response)
         await reading.fill_get_many(response, view, request)
-        most_bytes = max(most_bytes, sum(one.ByteSize() for one in responses))
+        most_bytes = max(most_bytes, sum(item.ByteSize() for item in responses))
         responses.remove(response)
 
     async def scenario():
@@ -49,7 +49,7 @@ def test_of_many_large_reads_at_once_few_take_memory(monkeypatch):
     assert most_bytes < 20_000, "all together take 180,000"
 
 
-def test_a_thousand_previews_of_large_values_keep_nobody_waiting(monkeypatch):
+def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):
     monkeypatch.setattr(reads, "TURN_S", 0.0)
     done = []
 
@@ -74,8 +74,8 @@ def test_a_thousand_previews_of_large_values_keep_nobody_waiting(monkeypatch):
     assert done[:3] == ["key", "other", "key"]
 
 
-def test_many_reads_of_an_agent_that_is_not_proven_wait_for_one_proof():
-    """Otherwise a hundred clients that read a large agent after a restart all wait for ever."""
+def test_concurrent_verified_reads_share_one_verification():
+    """Otherwise a hundred clients that read a large agent after a restart would all starve."""
     steps = 0
 
     class View:
@@ -97,7 +97,7 @@ def test_many_reads_of_an_agent_that_is_not_proven_wait_for_one_proof():
         await asyncio.sleep(0)
         first.cancel()  # Its client has left: somebody else goes on.
         await asyncio.gather(*others)
-        assert not reading._under_way
+        assert not reading._verifying
 
     asyncio.run(scenario())
     assert View.is_proven

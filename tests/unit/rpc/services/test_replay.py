@@ -122,7 +122,7 @@ def test_a_long_history_comes_in_bounded_messages_without_gap_or_repeat(tmp_path
     run(scenario)
 
 
-def test_a_follower_gets_every_event_once_while_others_write(tmp_path):
+def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
@@ -146,7 +146,7 @@ def test_a_follower_gets_every_event_once_while_others_write(tmp_path):
     run(scenario)
 
 
-def test_hundreds_of_followers_starve_nobody(tmp_path):
+def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
@@ -168,7 +168,7 @@ def test_hundreds_of_followers_starve_nobody(tmp_path):
     run(scenario)
 
 
-def test_a_follower_may_start_after_the_end_or_with_the_last_events(tmp_path):
+def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
@@ -199,18 +199,16 @@ def test_a_follower_may_start_after_the_end_or_with_the_last_events(tmp_path):
     run(scenario)
 
 
-def test_a_follower_resumes_after_what_is_committed_but_not_in_the_future(tmp_path):
+def test_watcher_resumes_after_a_commit_but_not_in_the_future(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
             following = {**AGENT, "follow": True}
-            refused = await node.expect_error(
-                "state", "Replay", **following, start={"commit_ts": 8}
-            )
-            assert refused.code is grpc.StatusCode.OUT_OF_RANGE
-            assert refused.reason == "REASON_FUTURE_POINT"
-            assert "7" in refused.text
-            assert "6" in refused.text
+            error = await node.expect_error("state", "Replay", **following, start={"commit_ts": 8})
+            assert error.code is grpc.StatusCode.OUT_OF_RANGE
+            assert error.reason == "REASON_FUTURE_POINT"
+            assert "7" in error.text
+            assert "6" in error.text
             resumed = node.stream("state", "Replay", **following, start={"commit_ts": 7})
             assert (await resumed.read()).served_at == 6
             await node.commit(("a", "k", "7"))
@@ -220,7 +218,7 @@ def test_a_follower_resumes_after_what_is_committed_but_not_in_the_future(tmp_pa
     run(scenario)
 
 
-def test_a_stretch_without_events_in_scope_is_told_soon(tmp_path):
+def test_range_without_matching_events_reports_progress_promptly(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -240,7 +238,7 @@ def test_a_stretch_without_events_in_scope_is_told_soon(tmp_path):
     run(scenario)
 
 
-def test_a_follower_that_sees_nothing_of_its_scope_is_told_how_far_it_is(tmp_path, monkeypatch):
+def test_idle_watcher_gets_progress_reports(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.05)
 
     async def scenario():
@@ -259,9 +257,7 @@ def test_a_follower_that_sees_nothing_of_its_scope_is_told_how_far_it_is(tmp_pat
 
 
 @pytest.mark.parametrize("after", [1, 2])
-def test_a_follower_that_began_before_a_fork_gets_what_the_fork_inherits(
-    tmp_path, monkeypatch, after
-):
+def test_watcher_started_before_a_fork_gets_inherited_events(tmp_path, monkeypatch, after):
     monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.01)
     scope = {"namespace": "ns", "agent_id": "f", "prefix": "k", "follow": True}
 
@@ -277,17 +273,17 @@ def test_a_follower_that_began_before_a_fork_gets_what_the_fork_inherits(
             await node.commit(("f", "k", "1"))
             late = node.stream("state", "Replay", **scope, start={"commit_ts": after})
             for stream in (early, late):
-                found = []
-                while 6 not in found:
+                results = []
+                while 6 not in results:
                     message = await stream.read()
-                    found += [event.commit_ts for event in message.events]
-                assert found == [*range(after, 3), 5, 6]  # 5 is the mark of the fork
+                    results += [event.commit_ts for event in message.events]
+                assert results == [*range(after, 3), 5, 6]  # 5 is the mark of the fork
                 stream.cancel()
 
     run(scenario)
 
 
-def test_a_follower_that_was_away_sees_the_end_of_the_agent_before(tmp_path):
+def test_resumed_watcher_sees_the_end_of_the_previous_generation(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for number in range(3):
@@ -298,23 +294,23 @@ def test_a_follower_that_was_away_sees_the_end_of_the_agent_before(tmp_path):
                 await node.commit(("a", "new", "1"))
             assert seen(await node.call("state", "Replay", **AGENT)) == [7]
             stream = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 3})
-            found = []
-            while 7 not in found:
-                found += seen([await stream.read()])
-            assert found == [3, 4, 5, 6, 7]
-            # Both are read at once: the follower's node was busy.
+            results = []
+            while 7 not in results:
+                results += seen([await stream.read()])
+            assert results == [3, 4, 5, 6, 7]
+            # Both are read at once, because the watcher's node was busy.
             async with asyncio.TaskGroup() as group:
                 group.create_task(node.commit(removal))
                 group.create_task(node.commit(("a", "new", "2")))
-            while 9 not in found:
-                found += seen([await stream.read()])
-            assert found == [3, 4, 5, 6, 7, 8, 9]
+            while 9 not in results:
+                results += seen([await stream.read()])
+            assert results == [3, 4, 5, 6, 7, 8, 9]
             stream.cancel()
 
     run(scenario)
 
 
-def test_a_linearizable_follower_is_sent_on_when_leadership_is_lost(tmp_path):
+def test_linearizable_watcher_is_redirected_on_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -379,17 +375,17 @@ def test_events_are_found_by_prefix_by_run_and_by_cause(tmp_path):
         {"namespace": "ns", "start": {}},
     ],
 )
-def test_filters_that_make_no_sense_are_refused(tmp_path, fields):
+def test_invalid_filters_are_rejected(tmp_path, fields):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await node.expect_error("state", "Replay", **fields)
-            assert refused.code is grpc.StatusCode.INVALID_ARGUMENT
+            error = await node.expect_error("state", "Replay", **fields)
+            assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
     run(scenario)
 
 
-def test_a_follower_of_a_prefix_gets_what_is_committed_under_it(tmp_path):
+def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             follow = node.stream("state", "Replay", namespace="ns", prefix="x/", follow=True)
@@ -422,7 +418,7 @@ def test_a_proof_lets_a_reader_recompute_the_chain_and_costs_others_nothing(tmp_
     run(scenario)
 
 
-def test_proofs_alone_tell_all_events_and_nothing_of_them(tmp_path):
+def test_proof_only_covers_all_events_without_their_content(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
@@ -431,21 +427,21 @@ def test_proofs_alone_tell_all_events_and_nothing_of_them(tmp_path):
             bare = await node.call("state", "Replay", proof_only=True)
             links = [link for page in bare for link in page.events]
             assert [
-                (one.commit_ts, one.hash, one.previous_hash, one.body)
+                (item.commit_ts, item.hash, item.previous_hash, item.body)
                 for page in whole
-                for one in page.events
-            ] == [(one.commit_ts, one.hash, one.previous_hash, one.body) for one in links]
-            assert not any(one.txn_id or one.operations or one.committed_at_us for one in links)
+                for item in page.events
+            ] == [(item.commit_ts, item.hash, item.previous_hash, item.body) for item in links]
+            assert not any(item.txn_id or item.operations or item.committed_at_us for item in links)
             bounds = {"start": {"commit_ts": 2}, "end": {"commit_ts": 3}}
             pages = await node.call("state", "Replay", proof_only=True, **bounds)
             assert [link for page in pages for link in page.events] == links[1:3]
             first = await node.call("state", "Replay", proof_only=True, limit=1)
             assert [link for page in first for link in page.events] == links[:1]
             for narrowed in (AGENT, {"prefix": "a"}, {"caused_by": 1}, {"last": 1}):
-                refused = await node.expect_error("state", "Replay", proof_only=True, **narrowed)
-                assert refused.reason == "REASON_INVALID_ARGUMENT"
-            refused = await node.expect_error("state", "Replay", proof_only=True, follow=True)
-            assert "leave out" in refused.text
+                error = await node.expect_error("state", "Replay", proof_only=True, **narrowed)
+                assert error.reason == "REASON_INVALID_ARGUMENT"
+            error = await node.expect_error("state", "Replay", proof_only=True, follow=True)
+            assert "omit" in error.text
 
     run(scenario)
 
@@ -457,10 +453,8 @@ def test_a_range_may_be_bounded_by_labels(tmp_path):
             await node.commit(label("a", "from", 2), label("a", "to", 3))
             bounds = {"start": {"label": "from"}, "end": {"label": "to"}}
             assert seen(await node.call("state", "Replay", **AGENT, **bounds)) == [3]
-            refused = await node.expect_error(
-                "state", "Replay", **AGENT, start={"label": "nowhere"}
-            )
-            assert refused.reason == "REASON_LABEL_NOT_FOUND"
+            error = await node.expect_error("state", "Replay", **AGENT, start={"label": "nowhere"})
+            assert error.reason == "REASON_LABEL_NOT_FOUND"
 
     run(scenario)
 
@@ -477,9 +471,9 @@ def test_events_full_of_metadata_come_in_messages_that_fit(tmp_path):
     run(scenario)
 
 
-def test_a_wide_search_tells_how_far_it_is_and_lets_others_through(tmp_path, monkeypatch):
+def test_wide_scan_reports_progress_and_yields(tmp_path, monkeypatch):
     monkeypatch.setattr(events, "_WINDOW_COMMITS", 4)
-    monkeypatch.setattr(replay, "_MARK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(replay, "_PROGRESS_INTERVAL_S", 0.0)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -507,7 +501,7 @@ def test_an_agents_events_share_a_message_however_far_apart_they_are(tmp_path, m
     run(scenario)
 
 
-def test_a_search_for_the_last_events_says_that_it_goes_on(tmp_path, monkeypatch):
+def test_scan_for_the_last_events_sends_keepalives(tmp_path, monkeypatch):
     monkeypatch.setattr(replay, "_COUNTED_AT_ONCE", 1)
     monkeypatch.setattr(replay, "QUIET_S", 0.0)
     monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
@@ -523,7 +517,7 @@ def test_a_search_for_the_last_events_says_that_it_goes_on(tmp_path, monkeypatch
     run(scenario)
 
 
-def test_a_slow_reader_is_waited_for_with_nothing_held(tmp_path, monkeypatch):
+def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
     held = set()
     make, close = StateStore.view, StateView.close
 
@@ -543,7 +537,7 @@ def test_a_slow_reader_is_waited_for_with_nothing_held(tmp_path, monkeypatch):
         async with serving(tmp_path) as node:
             follow = node.stream("state", "Replay", **AGENT, follow=True)
             await follow.read()
-            # Much more than gRPC takes on for a reader that reads nothing.
+            # Much more than gRPC buffers for a client that is not reading.
             for _ in range(300):
                 await node.commit(("a", "k", b"x" * 100_000))
             assert not held

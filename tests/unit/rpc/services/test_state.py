@@ -28,12 +28,14 @@ Code = grpc.StatusCode
 def test_what_was_committed_is_read_with_its_version_and_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            answer = await node.commit(("a", "k", '{"x":1}'), ("a", "k", "[2]"), ("a", "j", b"\0"))
-            assert (answer.commit_ts, list(answer.versions)) == (1, [1, 2, 1])
+            response = await node.commit(
+                ("a", "k", '{"x":1}'), ("a", "k", "[2]"), ("a", "j", b"\0")
+            )
+            assert (response.commit_ts, list(response.versions)) == (1, [1, 2, 1])
             got = await node.call("state", "Get", **KEY)
             record = got.record
             assert (record.value.json, record.version, record.exists) == (b"[2]", 2, True)
-            assert record.committed_at_us == answer.committed_at_us > 0
+            assert record.committed_at_us == response.committed_at_us > 0
             assert got.served_at == 1
             raw = await node.call("state", "Get", **{**KEY, "key": "j"})
             assert raw.record.value.raw == b"\0"
@@ -41,7 +43,7 @@ def test_what_was_committed_is_read_with_its_version_and_time(tmp_path):
     run(scenario)
 
 
-def test_a_key_never_written_and_a_tombstone_are_no_errors(tmp_path):
+def test_missing_key_and_tombstone_are_not_errors(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -82,8 +84,8 @@ def test_the_future_is_an_error(tmp_path):
             await node.commit(("a", "k", "1"))
             for at in ({"commit_ts": 2}, {"commit_ts": 2**64 - 1}, {"time_us": 10**16}):
                 for name, fields in (("Get", KEY), ("Scan", AGENT), ("ListKeys", AGENT)):
-                    refused = await node.expect_error("state", name, **fields, at=at)
-                    assert (refused.code, refused.reason) == (
+                    error = await node.expect_error("state", name, **fields, at=at)
+                    assert (error.code, error.reason) == (
                         Code.OUT_OF_RANGE,
                         "REASON_FUTURE_POINT",
                     )
@@ -104,7 +106,7 @@ def test_many_keys_are_read_from_one_point_in_the_order_asked(tmp_path):
     run(scenario)
 
 
-def test_for_how_long_values_were_written_is_told_where_they_end(tmp_path):
+def test_get_many_reports_ttls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             brief = operation("a", "x", "1") | {"ttl_us": 5_000_000}
@@ -124,12 +126,12 @@ def test_reads_of_many_keys_are_bounded_in_number_and_bytes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             keys = ["k"] * (limits.GET_MANY_KEYS_MAX + 1)
-            refused = await node.expect_error("state", "GetMany", **AGENT, keys=keys)
-            assert refused.details.limit.name == "get_many_keys_max"
+            error = await node.expect_error("state", "GetMany", **AGENT, keys=keys)
+            assert error.details.limit.name == "get_many_keys_max"
             await node.commit(("a", "k", b"x" * limits.VALUE_BYTES_MAX))
-            refused = await node.expect_error("state", "GetMany", **AGENT, keys=["k"] * 5)
-            assert refused.details.limit.name == "message_bytes_max"
-            assert refused.code is Code.INVALID_ARGUMENT
+            error = await node.expect_error("state", "GetMany", **AGENT, keys=["k"] * 5)
+            assert error.details.limit.name == "message_bytes_max"
+            assert error.code is Code.INVALID_ARGUMENT
 
     run(scenario)
 
@@ -157,7 +159,7 @@ def test_lists_and_scans_are_in_bytewise_order_live_only_and_in_bounded_messages
     run(scenario)
 
 
-def test_an_empty_answer_still_tells_what_point_it_speaks_for(tmp_path):
+def test_empty_response_reports_served_at(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for name, fields in (
@@ -197,15 +199,15 @@ def test_agents_and_namespaces_are_listed(tmp_path):
     run(scenario)
 
 
-def test_a_repeated_op_id_gets_the_first_answer_and_other_content_is_refused(tmp_path):
+def test_repeated_op_id_returns_the_first_result_and_rejects_other_content(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             first = await node.commit(("a", "k", "1"), sequence=1)
             again = await node.commit(("a", "k", "1"), sequence=1)
             assert again == first
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"), sequence=1)
-            assert refused.value.reason == "REASON_OP_ID_REUSED"
+            assert error.value.reason == "REASON_OP_ID_REUSED"
             assert (await node.call("state", "Get", **KEY)).record.version == 1
 
     run(scenario)
@@ -216,17 +218,17 @@ def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             wanted = [{**KEY, "version": 7}, {**KEY, "absent": True}, {**KEY, "unchanged_since": 1}]
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"), preconditions=wanted)
-            assert refused.value.code is Code.ABORTED
-            conflicts = refused.value.details.conflicts
+            assert error.value.code is Code.ABORTED
+            conflicts = error.value.details.conflicts
             assert [conflict.WhichOneof("expected") for conflict in conflicts] == [
                 "version",
                 "absent",
             ]
             assert (conflicts[0].version, conflicts[0].actual_version) == (7, 1)
-            answer = await node.commit(("a", "k", "2"), preconditions=[{**KEY, "version": 1}])
-            assert answer.commit_ts == 2
+            response = await node.commit(("a", "k", "2"), preconditions=[{**KEY, "version": 1}])
+            assert response.commit_ts == 2
 
     run(scenario)
 
@@ -259,15 +261,15 @@ def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
         {"txn_id": "x" * 2000},
     ],
 )
-def test_a_commit_that_may_not_enter_the_log_is_refused_and_stores_nothing(tmp_path, fields):
+def test_invalid_commit_is_rejected_and_stores_nothing(tmp_path, fields):
     async def scenario():
         async with serving(tmp_path) as node:
             given = {"op_id": {"client_id": CLIENT, "sequence": 2}, **fields}
             if fields == {}:
                 del given["op_id"]
-            refused = await node.expect_error("state", "Commit", **given)
-            assert refused.code is Code.INVALID_ARGUMENT
-            assert refused.text
+            error = await node.expect_error("state", "Commit", **given)
+            assert error.code is Code.INVALID_ARGUMENT
+            assert error.text
             (page,) = await node.call("state", "Replay")
             assert (len(page.events), page.served_at) == (0, 0)
 
@@ -295,12 +297,12 @@ def test_a_commit_that_may_not_enter_the_log_is_refused_and_stores_nothing(tmp_p
         ("Replay", {"start": {"time_us": -5}}),
     ],
 )
-def test_a_read_that_makes_no_sense_is_refused_in_words(tmp_path, name, fields):
+def test_invalid_read_is_rejected(tmp_path, name, fields):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.expect_error("state", name, **fields)
-            assert refused.code is Code.INVALID_ARGUMENT
-            assert refused.reason in ("REASON_INVALID_ARGUMENT", "REASON_TOO_LARGE")
+            error = await node.expect_error("state", name, **fields)
+            assert error.code is Code.INVALID_ARGUMENT
+            assert error.reason in ("REASON_INVALID_ARGUMENT", "REASON_TOO_LARGE")
 
     run(scenario)
 
@@ -310,19 +312,19 @@ def test_garbage_is_an_invalid_argument_at_every_method_of_every_service(tmp_pat
         async with serving(tmp_path) as node:
             for service, full_name in SERVICES.items():
                 for name in methods(full_name):
-                    with pytest.raises(CallError) as refused:
+                    with pytest.raises(CallError) as error:
                         await node.send(service, name, b"\xff\xfe\xfd garbage")
-                    assert refused.value.code is Code.INVALID_ARGUMENT, name
+                    assert error.value.code is Code.INVALID_ARGUMENT, name
 
     run(scenario)
 
 
-def test_a_message_above_the_limit_is_refused_by_code(tmp_path):
+def test_oversized_message_is_rejected(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.send("state", "Commit", b"x" * (limits.MESSAGE_BYTES_MAX + 1))
-            assert refused.value.code is Code.RESOURCE_EXHAUSTED
+            assert error.value.code is Code.RESOURCE_EXHAUSTED
 
     run(scenario)
 
@@ -333,18 +335,18 @@ def test_a_node_that_does_not_lead_names_the_leader(tmp_path):
             await node.commit(("a", "k", "1"))
             node.consensus.follow(node.consensus.other)
             await asyncio.sleep(0)
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"))
-            assert refused.value.code is Code.FAILED_PRECONDITION
-            assert refused.value.details.leader.address == "127.0.0.1:22"
+            assert error.value.code is Code.FAILED_PRECONDITION
+            assert error.value.details.leader.address == "127.0.0.1:22"
             linear = await node.expect_error("state", "Get", **KEY)
             assert linear.reason == "REASON_NOT_LEADER"
             stale = await node.call("state", "Get", **KEY, consistency="CONSISTENCY_STALE")
             assert (stale.record.value.json, stale.served_at) == (b"1", 1)
             node.consensus.follow(None)
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"))
-            assert (refused.value.code, refused.value.reason) == (
+            assert (error.value.code, error.value.reason) == (
                 Code.UNAVAILABLE,
                 "REASON_NO_LEADER",
             )
@@ -352,13 +354,13 @@ def test_a_node_that_does_not_lead_names_the_leader(tmp_path):
     run(scenario)
 
 
-def test_a_lost_answer_is_an_unknown_outcome_and_the_same_op_id_tells(tmp_path):
+def test_lost_response_is_an_unknown_outcome_that_a_retry_resolves(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.drop_responses = 1
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "1"), sequence=1)
-            assert (refused.value.code, refused.value.reason) == (
+            assert (error.value.code, error.value.reason) == (
                 Code.UNAVAILABLE,
                 "REASON_OUTCOME_UNKNOWN",
             )
@@ -367,7 +369,7 @@ def test_a_lost_answer_is_an_unknown_outcome_and_the_same_op_id_tells(tmp_path):
     run(scenario)
 
 
-def test_a_leader_without_room_hands_the_lead_to_a_member_with_some(tmp_path):
+def test_leader_with_a_full_disk_transfers_leadership(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             status = node.consensus.status()
@@ -375,9 +377,9 @@ def test_a_leader_without_room_hands_the_lead_to_a_member_with_some(tmp_path):
             third = replace(other, member=replace(other.member, name="n3"), match_index=7)
             members = (replace(own, has_room=False), other, third)
             node.consensus._status = replace(status, members=members)
-            with pytest.raises(CallError, match="transferring leadership to n3") as refused:
+            with pytest.raises(CallError, match="transferring leadership to n3") as error:
                 await node.commit(("a", "k", "1"))
-            assert refused.value.reason == "REASON_NO_LEADER"
+            assert error.value.reason == "REASON_NO_LEADER"
             while node.node.leads():  # `run` bounds it
                 await asyncio.sleep(0.01)
             assert node.consensus.transferred == ["n3"]
@@ -385,14 +387,14 @@ def test_a_leader_without_room_hands_the_lead_to_a_member_with_some(tmp_path):
     run(scenario)
 
 
-def test_writes_are_refused_on_a_full_disk_while_reads_go_on(tmp_path):
+def test_full_disk_rejects_writes_and_serves_reads(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             node.consensus.set_full_disks("n1")
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"))
-            assert (refused.value.code, refused.value.reason) == (
+            assert (error.value.code, error.value.reason) == (
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_STORAGE_FULL",
             )
@@ -403,7 +405,7 @@ def test_writes_are_refused_on_a_full_disk_while_reads_go_on(tmp_path):
     run(scenario)
 
 
-def test_a_full_queue_refuses_and_empties_even_when_callers_gave_up(tmp_path, monkeypatch):
+def test_full_queue_rejects_commits_and_drains_after_cancellation(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "QUEUE_TRANSACTIONS_MAX", 2)
 
     async def scenario():
@@ -412,9 +414,9 @@ def test_a_full_queue_refuses_and_empties_even_when_callers_gave_up(tmp_path, mo
             waiting = [asyncio.create_task(node.commit(("a", "k", "1"))) for _ in range(2)]
             while len(node.consensus.held) < 2:
                 await asyncio.sleep(0.001)
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"))
-            assert (refused.value.code, refused.value.reason) == (
+            assert (error.value.code, error.value.reason) == (
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_OVERLOADED",
             )
@@ -427,11 +429,11 @@ def test_a_full_queue_refuses_and_empties_even_when_callers_gave_up(tmp_path, mo
     run(scenario)
 
 
-def test_a_deadline_without_an_answer_is_the_callers_and_the_node_goes_on(tmp_path):
+def test_client_deadline_does_not_affect_the_node(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.hold = True
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.call(
                     "state",
                     "Commit",
@@ -439,32 +441,32 @@ def test_a_deadline_without_an_answer_is_the_callers_and_the_node_goes_on(tmp_pa
                     op_id={"client_id": CLIENT, "sequence": 1},
                     operations=[operation("a", "k", "1")],
                 )
-            assert refused.value.code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
+            assert error.value.code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
             node.consensus.release()
             assert (await node.commit(("a", "k", "1"), sequence=1)).commit_ts == 1
 
     run(scenario)
 
 
-def test_a_fault_is_internal_and_tells_nothing_of_the_inside(tmp_path, caplog):
+def test_bug_is_reported_as_internal_without_details(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as node:
 
             def broken():
                 raise LookupError("secret inside")
 
-            # What ends by itself is looked up, too, and there a fault stops the node.
+            # The expiry worker reads the store too, and an error there would stop the node.
             node.node._expiry.set_leading(leads=False)
             node.node._store.view = broken
-            refused = await node.expect_error("state", "Get", **KEY)
-            assert (refused.code, refused.reason) == (Code.INTERNAL, "REASON_INTERNAL")
-            assert "secret" not in refused.text
-            assert "fault_id=" in refused.text
+            error = await node.expect_error("state", "Get", **KEY)
+            assert (error.code, error.reason) == (Code.INTERNAL, "REASON_INTERNAL")
+            assert "secret" not in error.text
+            assert "fault_id=" in error.text
 
     run(scenario)
 
 
-def test_a_draining_node_refuses_what_is_new_and_ends_what_follows(tmp_path):
+def test_draining_node_rejects_new_calls_and_ends_watches(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             follow = node.stream("state", "Replay", follow=True)
@@ -473,9 +475,9 @@ def test_a_draining_node_refuses_what_is_new_and_ends_what_follows(tmp_path):
             with pytest.raises(grpc.aio.AioRpcError) as ended:
                 await drain(follow)
             assert ended.value.code() is Code.UNAVAILABLE
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "1"))
-            assert refused.value.reason == "REASON_SHUTTING_DOWN"
+            assert error.value.reason == "REASON_SHUTTING_DOWN"
 
     run(scenario)
 
@@ -508,7 +510,7 @@ def test_json_is_stored_byte_for_byte(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["Get", "ListKeys"])
-def test_a_stale_read_waits_for_what_its_client_has_seen_and_not_for_ever(tmp_path, name):
+def test_stale_read_waits_for_at_least_with_a_timeout(tmp_path, name):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -519,11 +521,11 @@ def test_a_stale_read_waits_for_what_its_client_has_seen_and_not_for_ever(tmp_pa
             await asyncio.sleep(0.05)
             assert not waiting.done()
             await node.commit(("a", "k", "2"))
-            answer = await waiting
-            assert (answer if name == "Get" else answer[0]).served_at == 2
-            refusal = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
-            assert refusal.reason == "REASON_NOT_READY"
-            assert "applied commit_ts 2" in refusal.text
+            response = await waiting
+            assert (response if name == "Get" else response[0]).served_at == 2
+            error = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
+            assert error.reason == "REASON_NOT_READY"
+            assert "applied commit_ts 2" in error.text
             # A leader has everything.
             await node.call("state", name, **about, at_least=2**64 - 1)
 

@@ -33,7 +33,7 @@ async def committed(node, **values):
     return (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts
 
 
-def test_a_transaction_is_invisible_until_it_commits_and_then_whole(tmp_path):
+def test_transaction_is_invisible_until_it_commits_atomically(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
@@ -55,7 +55,7 @@ def test_a_transaction_is_invisible_until_it_commits_and_then_whole(tmp_path):
     run(scenario)
 
 
-def test_whole_numbers_are_integers_to_the_native_protocol(tmp_path):
+def test_integral_numbers_are_integers_in_v2(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await committed(node, k={"n": 3, "half": 0.5})
@@ -65,7 +65,7 @@ def test_whole_numbers_are_integers_to_the_native_protocol(tmp_path):
     run(scenario)
 
 
-def test_versions_are_read_back_and_unknown_ones_are_no_errors(tmp_path):
+def test_versions_are_readable_and_unknown_ones_are_not_errors(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await committed(node, k={"n": 1})
@@ -80,7 +80,7 @@ def test_versions_are_read_back_and_unknown_ones_are_no_errors(tmp_path):
     run(scenario)
 
 
-def test_scans_and_replays_tell_only_what_is_asked(tmp_path):
+def test_scans_and_replays_return_only_what_was_requested(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
@@ -112,7 +112,7 @@ def test_scans_and_replays_tell_only_what_is_asked(tmp_path):
     run(scenario)
 
 
-def test_v1_is_told_of_no_marks_but_reads_a_fork_as_any_agent(tmp_path):
+def test_v1_omits_system_records_and_reads_forks_as_agents(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "{}"))
@@ -121,8 +121,10 @@ def test_v1_is_told_of_no_marks_but_reads_a_fork_as_any_agent(tmp_path):
             await node.commit(fork("b", "a", 2))
             for agent_id in ("a", "b"):
                 events = await node.call("v1", "Replay", namespace="ns", agent_id=agent_id)
-                told = [(event.commit_ts, [o.key for o in event.operations]) for event in events]
-                assert told == [(1, ["k"]), (2, ["j"])]
+                response = [
+                    (event.commit_ts, [o.key for o in event.operations]) for event in events
+                ]
+                assert response == [(1, ["k"]), (2, ["j"])]
             assert (await node.call("v1", "GetState", **{**KEY, "agent_id": "b"})).exists
 
     run(scenario)
@@ -150,7 +152,7 @@ def test_an_empty_transaction_commits(tmp_path):
     run(scenario)
 
 
-def test_a_second_commit_gets_the_first_answer_and_a_write_after_it_is_refused(tmp_path):
+def test_second_commit_returns_the_first_result_and_later_writes_are_rejected(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
@@ -167,7 +169,7 @@ def test_a_second_commit_gets_the_first_answer_and_a_write_after_it_is_refused(t
     run(scenario)
 
 
-def test_unknown_aborted_and_expired_transactions_are_told_apart(tmp_path):
+def test_unknown_aborted_and_expired_transactions_are_distinguished(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             refused = await node.expect_error("v1", "Commit", txn_id="nobody")
@@ -189,16 +191,16 @@ def test_concurrent_commits_of_one_transaction_make_one(tmp_path):
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
             await write(node, txn_id, "k", {"n": 1})
-            answers = await asyncio.gather(
+            responses = await asyncio.gather(
                 *[node.call("v1", "Commit", txn_id=txn_id) for _ in range(8)]
             )
-            assert {answer.commit_ts for answer in answers} == {1}
+            assert {response.commit_ts for response in responses} == {1}
             assert (await node.call("v1", "GetState", **KEY)).version == 1
 
     run(scenario)
 
 
-def test_a_lost_answer_is_asked_for_again_and_nothing_is_doubled(tmp_path):
+def test_lost_response_is_retried_without_a_duplicate(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.drop_responses = 3
@@ -209,9 +211,7 @@ def test_a_lost_answer_is_asked_for_again_and_nothing_is_doubled(tmp_path):
     run(scenario)
 
 
-def test_when_patience_ends_the_outcome_is_unknown_and_committing_again_tells(
-    tmp_path, monkeypatch
-):
+def test_retry_timeout_is_an_unknown_outcome_that_a_second_commit_resolves(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.05)
 
     async def scenario():
@@ -247,9 +247,7 @@ def test_a_commit_waits_for_a_leader_to_come_back(tmp_path):
     run(scenario)
 
 
-def test_without_a_leader_the_refusal_is_definite_and_the_transaction_stays_open(
-    tmp_path, monkeypatch
-):
+def test_no_leader_is_a_definite_error_and_the_transaction_stays_open(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.05)
 
     async def scenario():
@@ -272,11 +270,11 @@ def test_without_a_leader_the_refusal_is_definite_and_the_transaction_stays_open
     run(scenario)
 
 
-def test_an_identity_the_cluster_let_go_is_replaced(tmp_path, monkeypatch):
+def test_expired_identity_is_replaced(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as node:
             assert await committed(node, k={"n": 1}) == 1
-            # An hour later, as the store tells time: the session and its receipts are gone.
+            # An hour later by the store's clock, the session and its receipts are gone.
             store = node.consensus.machine._machine
             real, hour = store._now_us, limits.RECEIPT_WINDOW_US
             store._now_us = lambda: real() + hour + 10**6
@@ -308,7 +306,7 @@ def test_a_value_that_v1_cannot_carry_is_an_error_that_names_the_key(tmp_path, v
     run(scenario)
 
 
-def test_what_exceeds_one_message_is_refused_with_the_limit(tmp_path):
+def test_oversized_response_is_rejected_with_the_limit(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             text = '{"s":"' + "x" * 900_000 + '"}'
@@ -316,16 +314,16 @@ def test_what_exceeds_one_message_is_refused_with_the_limit(tmp_path):
                 await node.commit(("a", f"k{number}", text))
             refused = await node.expect_error("v1", "ScanPrefix", **AGENT)
             assert refused.details.limit.name == "message_bytes_max"
-            one = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
-            assert len(one.entries) == 1
+            item = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
+            assert len(item.entries) == 1
 
     run(scenario)
 
 
 def struct_of_number(number):
-    made = struct_pb2.Struct()
-    made.fields["x"].number_value = number
-    return made
+    created = struct_pb2.Struct()
+    created.fields["x"].number_value = number
+    return created
 
 
 @pytest.mark.parametrize(
@@ -339,7 +337,7 @@ def struct_of_number(number):
         ("k", struct_of_number(float("inf"))),
     ],
 )
-def test_a_write_that_cannot_be_stored_is_refused_at_once_and_the_rest_stays(tmp_path, key, value):
+def test_invalid_write_is_rejected_at_once_and_keeps_the_transaction(tmp_path, key, value):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begun(node)
@@ -378,12 +376,12 @@ def test_a_struct_nested_too_deep_to_parse_is_garbage_not_a_crash(tmp_path):
     run(scenario)
 
 
-def test_health_and_version_are_told(tmp_path):
+def test_health_and_version(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             assert (await node.call("v1", "Health")).status == "ok"
-            told = await node.call("v1", "Version")
-            assert (told.version, told.git_sha) == ("1.2.3", "abc")
+            response = await node.call("v1", "Version")
+            assert (response.version, response.git_sha) == ("1.2.3", "abc")
             node.consensus.follow(None)
             refused = await node.expect_error("v1", "Health")
             assert refused.code is Code.UNAVAILABLE
@@ -417,9 +415,7 @@ def test_the_sweep_runs(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_large_events_that_wait_to_be_converted_keep_nobody_else_from_reading(
-    tmp_path, monkeypatch
-):
+def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, monkeypatch):
     may_convert, convert, arrived = threading.Event(), gateway._event, []
     converted = gateway.V1Gateway._converted
 

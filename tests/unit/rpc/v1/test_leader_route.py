@@ -40,7 +40,7 @@ async def staged(node, value):
     return txn_id
 
 
-def test_a_follower_passes_commits_and_reads_on_to_the_leader(tmp_path):
+def test_follower_forwards_commits_and_reads_to_the_leader(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             txn_id = await staged(follower, {"n": 1})
@@ -70,7 +70,7 @@ def test_a_long_replay_through_a_follower_has_every_event_once(tmp_path, monkeyp
     run(scenario)
 
 
-def test_an_answer_lost_at_the_leader_is_asked_for_again_under_the_same_op_id(tmp_path):
+def test_lost_response_is_retried_under_the_same_op_id(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             leader.consensus.drop_responses = 2
@@ -101,7 +101,7 @@ def test_a_stalled_leader_is_left_for_the_next_one(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_a_dead_leader_is_an_unknown_outcome_when_patience_ends(tmp_path, monkeypatch):
+def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             first = await staged(follower, {"n": 0})
@@ -109,33 +109,33 @@ def test_a_dead_leader_is_an_unknown_outcome_when_patience_ends(tmp_path, monkey
             txn_id = await staged(follower, {"n": 1})
             monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.3)
             await leader.server.stop(0)
-            refused = await follower.expect_error("v1", "Commit", txn_id=txn_id)
-            assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
-            refused = await follower.expect_error("v1", "GetState", **KEY)
-            assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
+            error = await follower.expect_error("v1", "Commit", txn_id=txn_id)
+            assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
+            error = await follower.expect_error("v1", "GetState", **KEY)
+            assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
 
     run(scenario)
 
 
-def test_a_native_call_is_never_passed_on(tmp_path):
+def test_v2_call_is_never_forwarded(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as error:
                 await follower.commit(("a", "k", "1"))
-            assert refused.value.reason == "REASON_NOT_LEADER"
-            assert refused.value.details.leader.address == leader.address
+            assert error.value.reason == "REASON_NOT_LEADER"
+            assert error.value.details.leader.address == leader.address
             assert leader.consensus.proposed == 0
 
     run(scenario)
 
 
-def test_a_definite_refusal_of_the_leader_comes_back_as_it_is(tmp_path):
+def test_definite_error_of_the_leader_is_passed_through(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             leader.consensus.set_full_disks("n1")
             txn_id = await staged(follower, {"n": 1})
-            refused = await follower.expect_error("v1", "Commit", txn_id=txn_id)
-            assert (refused.code, refused.reason) == (
+            error = await follower.expect_error("v1", "Commit", txn_id=txn_id)
+            assert (error.code, error.reason) == (
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_STORAGE_FULL",
             )
@@ -146,7 +146,7 @@ def test_a_definite_refusal_of_the_leader_comes_back_as_it_is(tmp_path):
 
 
 @pytest.mark.parametrize("start", [{}, {"start": {"commit_ts": 1}}])
-def test_a_replay_that_goes_on_elsewhere_asks_for_no_more_than_before(monkeypatch, start):
+def test_resumed_replay_requests_the_same_range(monkeypatch, start):
     asked = []
 
     async def stream(_name, _local, request, _caller):
@@ -160,7 +160,7 @@ def test_a_replay_that_goes_on_elsewhere_asks_for_no_more_than_before(monkeypatc
         monkeypatch.setattr(route, "_stream", stream)
         request = state_pb2.ReplayRequest(end={"commit_ts": 9}, **start)
         assert [event async for event in route.events(request, None)] == []
-        # Without a start, what was trimmed is left out; with one, it is refused.
+        # Without a start, trimmed history is skipped; with one, it is an error.
         assert asked == [(bool(start), not start), (4, not start)]
 
     run(scenario)

@@ -20,9 +20,9 @@ def staging(swept):
 
 
 def refusal(call, *arguments):
-    with pytest.raises(RequestError) as refused:
+    with pytest.raises(RequestError) as error:
         call(*arguments)
-    return refused.value
+    return error.value
 
 
 def test_one_connection_cannot_take_all_transactions_nor_all_memory(staging, monkeypatch):
@@ -46,18 +46,18 @@ def test_operations_are_kept_in_their_order(staging):
 
 
 def test_an_unknown_transaction_is_not_found(staging):
-    refused = refusal(staging.find, "nobody", 0.0)
-    assert refused.reason is Reason.TRANSACTION_NOT_FOUND
-    assert "not found" in refused.message
+    error = refusal(staging.find, "nobody", 0.0)
+    assert error.reason is Reason.TRANSACTION_NOT_FOUND
+    assert "not found" in error.message
 
 
 def test_a_transaction_expires_at_its_time_and_stays_known_as_expired(staging):
     txn_id = staging.begin(1000, 5.0)
     staging.find(txn_id, 5.999)
     for _ in range(2):
-        refused = refusal(staging.find, txn_id, 6.0)
-        assert refused.reason is Reason.TRANSACTION_EXPIRED
-        assert "expired" in refused.message
+        error = refusal(staging.find, txn_id, 6.0)
+        assert error.reason is Reason.TRANSACTION_EXPIRED
+        assert "expired" in error.message
     assert len(staging) == 0
 
 
@@ -66,7 +66,7 @@ def test_a_timeout_of_zero_expires_at_once(staging):
     assert refusal(staging.stage, txn_id, SOME, 5.0).reason is Reason.TRANSACTION_EXPIRED
 
 
-def test_the_sweep_forgets_what_nobody_asks_for(staging, swept):
+def test_sweep_drops_expired_transactions(staging, swept):
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, SOME, 0.0)
     assert staging.bytes_staged > 0
@@ -93,10 +93,10 @@ def test_a_committed_transaction_is_remembered_with_its_commit_ts(staging):
     txn_id = staging.begin(1000, 0.0)
     staging.committed(staging.find(txn_id, 0.0), 42)
     assert staging.commit_ts_of(txn_id) == 42
-    refused = refusal(staging.stage, txn_id, SOME, 0.0)
-    assert refused.reason is Reason.TRANSACTION_FINISHED
-    assert "42" in refused.message
-    assert "not found" in refused.message
+    error = refusal(staging.stage, txn_id, SOME, 0.0)
+    assert error.reason is Reason.TRANSACTION_FINISHED
+    assert "42" in error.message
+    assert "not found" in error.message
 
 
 def test_aborting_forgets_and_may_be_repeated(staging):
@@ -109,7 +109,7 @@ def test_aborting_forgets_and_may_be_repeated(staging):
     assert refusal(staging.find, txn_id, 0.0).reason is Reason.TRANSACTION_NOT_FOUND
 
 
-def test_so_many_transactions_are_open_and_no_more(staging, monkeypatch):
+def test_open_transaction_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "OPEN_TRANSACTIONS_MAX", 3)
     first = staging.begin(1000, 0.0)
     for _ in range(2):
@@ -118,30 +118,30 @@ def test_so_many_transactions_are_open_and_no_more(staging, monkeypatch):
     assert staging.begin(1000, 1.0) != first
 
 
-def test_so_long_may_a_transaction_stay_open_and_no_longer(staging):
+def test_transaction_timeout_limit(staging):
     staging.begin(limits.STAGED_TIME_MS_MAX, 0.0)
-    refused = refusal(staging.begin, limits.STAGED_TIME_MS_MAX + 1, 0.0)
-    assert refused.limit.name == "staged_time_ms_max"
+    error = refusal(staging.begin, limits.STAGED_TIME_MS_MAX + 1, 0.0)
+    assert error.limit.name == "staged_time_ms_max"
 
 
-def test_a_transaction_takes_so_many_operations_and_no_more(staging, monkeypatch):
+def test_operation_count_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "TRANSACTION_OPERATIONS_MAX", 2)
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, SOME, 0.0)
     staging.stage(txn_id, SOME, 0.0)
-    refused = refusal(staging.stage, txn_id, SOME, 0.0)
-    assert (refused.limit.name, refused.limit.actual) == ("transaction_operations_max", 3)
+    error = refusal(staging.stage, txn_id, SOME, 0.0)
+    assert (error.limit.name, error.limit.actual) == ("transaction_operations_max", 3)
     assert len(staging.find(txn_id, 0.0).operations) == 2
 
 
-def test_a_transaction_takes_so_many_bytes_and_no_more(staging, monkeypatch):
+def test_transaction_size_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 100)
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, SOME, 0.0)
     assert refusal(staging.stage, txn_id, SOME, 0.0).limit.name == "transaction_bytes_max"
 
 
-def test_all_transactions_together_hold_so_many_bytes_and_no_more(staging, monkeypatch):
+def test_total_staged_bytes_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "STAGED_BYTES_MAX", 100)
     staging.stage(staging.begin(1000, 0.0), SOME, 0.0)
     second = staging.begin(9000, 0.0)

@@ -14,9 +14,9 @@ from statehouse_server.rpc.v1.values import NESTING_MAX, json_of, struct_of
 
 
 def struct(**fields):
-    made = struct_pb2.Struct()
-    made.update(fields)
-    return made
+    created = struct_pb2.Struct()
+    created.update(fields)
+    return created
 
 
 def stored(text, kind=Kind.JSON):
@@ -36,13 +36,13 @@ plain = st.recursive(
 
 @settings(deadline=None)
 @given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), plain, max_size=4))
-def test_what_an_old_client_wrote_is_what_it_reads(value):
+def test_v1_values_round_trip(value):
     written = struct_pb2.Struct()
     written.update(value)
     assert struct_of(Kind.JSON, json_of(written), "k") == written
 
 
-def test_a_whole_number_is_an_integer_to_new_programs():
+def test_integral_number_is_stored_as_an_integer():
     text = json_of(struct(one=1.0, minus=-3.0, half=0.5, zero=0.0))
     assert json.loads(text) == {"one": 1, "minus": -3, "half": 0.5, "zero": 0}
     assert isinstance(json.loads(text)["one"], int)
@@ -50,15 +50,15 @@ def test_a_whole_number_is_an_integer_to_new_programs():
 
 
 def test_from_two_to_the_53_on_a_double_stays_a_float():
-    told = json.loads(json_of(struct(below=2.0**53 - 1, at=2.0**53)))
-    assert told["below"] == 2**53 - 1
-    assert isinstance(told["below"], int)
-    assert isinstance(told["at"], float)
+    response = json.loads(json_of(struct(below=2.0**53 - 1, at=2.0**53)))
+    assert response["below"] == 2**53 - 1
+    assert isinstance(response["below"], int)
+    assert isinstance(response["at"], float)
 
 
 def test_minus_zero_keeps_its_sign():
-    told = stored(json_of(struct(x=-0.0)).decode())
-    assert math.copysign(1, told.fields["x"].number_value) == -1
+    response = stored(json_of(struct(x=-0.0)).decode())
+    assert math.copysign(1, response.fields["x"].number_value) == -1
 
 
 def test_arrays_of_objects_keep_everything():
@@ -67,10 +67,10 @@ def test_arrays_of_objects_keep_everything():
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_a_number_json_has_not_is_refused_with_its_path(number):
-    with pytest.raises(RequestError, match=r"value\.a\[1\]\.b") as refused:
+def test_non_finite_number_is_rejected_with_its_path(number):
+    with pytest.raises(RequestError, match=r"value\.a\[1\]\.b") as error:
         json_of(struct(a=[0, {"b": number}]))
-    assert refused.value.reason is Reason.INVALID_ARGUMENT
+    assert error.value.reason is Reason.INVALID_ARGUMENT
 
 
 def test_a_missing_value_is_an_empty_object():
@@ -81,17 +81,17 @@ def test_a_missing_value_is_an_empty_object():
     "text",
     ["[1]", "1", '"text"', "null", "true", '{"a":9007199254740993}', '{"a":' + "9" * 400 + "}"],
 )
-def test_what_a_struct_cannot_hold_exactly_is_refused_by_key(text):
+def test_value_a_struct_cannot_represent_is_rejected_with_its_key(text):
     with pytest.raises(RequestError, match=r'key "k".*v2'):
         stored(text)
 
 
-def test_raw_bytes_are_refused_by_key():
+def test_raw_bytes_are_rejected_with_their_key():
     with pytest.raises(RequestError, match="raw bytes"):
         stored("x", Kind.BYTES)
 
 
-def test_a_big_integer_that_a_double_holds_exactly_is_told():
+def test_big_integer_that_fits_a_double_exactly_is_returned():
     assert stored('{"a":9007199254740994}').fields["a"].number_value == 2**53 + 2
 
 
@@ -100,7 +100,7 @@ def nested(levels, opening, closing):
 
 
 @pytest.mark.parametrize(("opening", "closing"), [('{"v":', "}"), ("[", "]")])
-def test_whatever_nesting_is_told_can_be_parsed_by_a_client(opening, closing):
+def test_every_accepted_nesting_depth_can_be_parsed_by_a_client(opening, closing):
     value = stored(nested(NESTING_MAX, opening, closing))
     event = v1.ReplayEvent(operations=[v1.Operation(key="k", value=value)])
     assert v1.ReplayEvent.FromString(event.SerializeToString()) == event

@@ -1,4 +1,4 @@
-"""Requests to commit: what cannot be done is refused by its place, before it enters the log."""
+"""Invalid commit requests are rejected before they enter the log, naming the bad field."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LABEL = state_pb2.Mark(label=state_pb2.LabelMark(name="l", commit_ts=1))
 
 
 def refusal(*, json=None, raw=None, **fields):
-    """How a transaction with this operation, behind a good one, is refused."""
+    """The error for a transaction with a valid operation followed by this one."""
     operation = state_pb2.Operation(**{"namespace": "n", "agent_id": "a", "key": "k"} | fields)
     if json is not None:
         operation.value.json = json
@@ -53,7 +53,7 @@ def refusal(*, json=None, raw=None, **fields):
         ({"mark": LABEL, "key": "", "ttl_us": 5_000_000}, "sets a mark"),
     ],
 )
-def test_what_cannot_be_done_is_refused_in_words(fields, words):
+def test_invalid_operation_is_rejected(fields, words):
     failure = refusal(**fields)
     assert failure.reason == Reason.INVALID_ARGUMENT
     assert words in failure.message
@@ -71,11 +71,11 @@ def test_too_many_parts_are_counted_before_they_are_converted(parts, monkeypatch
     assert failure.value.limit == LimitExceeded(f"transaction_{parts}_max", most, most + 1)
 
 
-def test_a_prefix_leaves_room_for_the_rest_of_the_key():
+def test_prefix_leaves_space_for_the_rest_of_the_key():
     assert refusal(json=b"1", action=APPEND, key="x" * 1004).reason == Reason.TOO_LARGE
 
 
-def test_a_response_tells_results_where_there_are_some():
+def test_response_includes_results_where_present():
     results = (
         OperationResult(0, key="log/1"),
         OperationResult(1, number=0),
@@ -83,5 +83,5 @@ def test_a_response_tells_results_where_there_are_some():
         OperationResult(3),  # a sum that was erased since
     )
     response = committed_to_wire(Committed(7, 1, (1, 1, 1, 1), results))
-    told = [(one.operation, one.WhichOneof("result")) for one in response.results]
-    assert told == [(0, "key"), (1, "sum"), (2, "skipped")]
+    result = [(item.operation, item.WhichOneof("result")) for item in response.results]
+    assert result == [(0, "key"), (1, "sum"), (2, "skipped")]

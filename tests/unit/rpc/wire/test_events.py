@@ -1,4 +1,4 @@
-"""Events written by hand say what the message objects would have said."""
+"""Directly encoded events equal those encoded through message objects."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ proven = st.builds(
 
 
 @given(st.lists(events | proven, max_size=3), numbers)
-def test_they_say_what_the_messages_say(told, served_at):
+def test_direct_encoding_equals_message_encoding(told, served_at):
     by_objects = state_pb2.ReplayResponse(served_at=served_at)
     for event in told:
         state.fill_event(by_objects.events.add(), event)

@@ -1,4 +1,4 @@
-"""A value that is gone is never taken for a short one."""
+"""An erased or trimmed value is never mistaken for a short one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from statehouse_server.rpc.wire.previews import cut_event
 
 
 @pytest.mark.parametrize(("value", "field"), [(ERASED, "erased"), (TRIMMED_VALUE, "trimmed")])
-def test_what_is_gone_is_told_whatever_length_was_asked_for(value, field):
+def test_missing_value_is_reported_at_any_preview_length(value, field):
     row = EventOperationRow("ns", "a", "k", 1, Kind.JSON.value, b"")
     body = EventBody(1, 1, "t", b"", 1, Metadata(), (), (row,))
     event = cut_event(Event(body, (row,), (value,), bytes(32)), 2)

@@ -1,4 +1,4 @@
-"""Requests are decoded, but none that would take a hundred times the memory of its bytes."""
+"""Requests that would expand a hundredfold when decoded are rejected."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def nested(*tags):
         (methods(HISTORY_SERVICE)["Blame"].request, (9,)),
     ],
 )
-def test_what_would_fill_the_memory_is_refused(kind, tags):
+def test_request_that_would_exhaust_memory_is_rejected(kind, tags):
     payload = nested(*tags)
     with pytest.raises(RequestError) as failure:
         decoded(kind, payload)
@@ -62,7 +62,7 @@ def test_what_would_fill_the_memory_is_refused(kind, tags):
 
 
 @pytest.mark.parametrize("end", [b"", b"\x12\xff\xff\xff\x7f", b"\xff" * 99, b"\x13", b"\x12\x01"])
-def test_garbage_is_refused_however_long_it_is(end):
+def test_garbage_of_any_length_is_rejected(end):
     for start in (b"", b"\x2a\x80\x80\x10" + bytes(1 << 18)):  # a txn_id
         payload = start + end
         if end:

@@ -13,7 +13,7 @@ def conflict(expectation, number, key="k"):
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_every_reason_has_a_code_that_says_something(reason):
+def test_every_reason_has_a_specific_code(reason):
     assert status_codes.CODES[reason] not in (grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN)
 
 
@@ -26,7 +26,7 @@ def test_the_reasons_of_the_core_are_those_of_the_wire():
     assert wire == {f"REASON_{reason.name}": reason.value for reason in Reason}
 
 
-def test_details_come_back_as_the_failure_they_told():
+def test_error_details_round_trip():
     sent = RequestError(
         Reason.CONFLICT,
         "two keys changed",
@@ -50,11 +50,11 @@ def test_details_come_back_as_the_failure_they_told():
 
 
 @pytest.mark.parametrize("details", [None, b"\xff\xff", b"", b"\x08\x63"])
-def test_what_is_not_ours_is_no_failure_of_ours(details):
+def test_foreign_details_are_ignored(details):
     assert status_codes.failure_from_wire(grpc.StatusCode.UNAVAILABLE, "x", details) is None
 
 
-def test_a_conflict_on_a_mark_is_told_in_words():
+def test_conflict_on_a_system_record_is_described():
     failure = RequestError(
         Reason.CONFLICT,
         "marks changed",
@@ -63,15 +63,15 @@ def test_a_conflict_on_a_mark_is_told_in_words():
             for agent_id, key in (("a", "\0label\0x"), ("\0cursors", "mine"), ("b", "\0fork"))
         ),
     )
-    told = status_codes.details_message(failure).conflicts
-    assert [(conflict.agent_id, conflict.key) for conflict in told] == [
+    result = status_codes.details_message(failure).conflicts
+    assert [(conflict.agent_id, conflict.key) for conflict in result] == [
         ("a", "label x"),
         ("", "cursor mine"),
         ("b", "fork"),
     ]
 
 
-def test_many_conflicts_fit_into_headers_and_the_first_is_always_told():
+def test_conflicts_fit_into_headers_and_include_the_first():
     long = "ä" * 512
     many = tuple(Conflict(Precondition(long, long, long, 0, 1), 3, 9, True) for _ in range(1000))
     details = status_codes.details_of(RequestError(Reason.CONFLICT, "ü" * 5000, conflicts=many))

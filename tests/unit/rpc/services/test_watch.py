@@ -1,4 +1,4 @@
-"""Followers together cost little more than one, and none loses an event however slow it is."""
+"""Many watchers cost little more than one, and a slow watcher loses no events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def read_through(stream, commit_ts):
     return seen
 
 
-def test_an_event_is_encoded_once_for_all_its_followers(tmp_path, monkeypatch):
+def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
     encoded, encode = [], watch.event_field
 
     def counted(event):
@@ -83,9 +83,7 @@ def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monk
     run(scenario)
 
 
-def test_a_follower_that_reads_too_slowly_for_its_feed_still_gets_every_event(
-    tmp_path, monkeypatch
-):
+def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEED_BYTES_MAX", 1)
 
     async def scenario():
@@ -111,7 +109,7 @@ def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, 
     def counted(feed, commit_ts, field):
         add(feed, commit_ts, field)
         feeds.add(feed)
-        held.append(sum(one.size_bytes for one in feeds))
+        held.append(sum(item.size_bytes for item in feeds))
 
     monkeypatch.setattr(watch._Feed, "add", counted)
 
@@ -134,18 +132,18 @@ def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, 
     run(scenario)
 
 
-def test_followers_at_many_places_of_a_feed_take_no_more_memory():
+def test_watchers_at_many_positions_use_bounded_memory():
     feed = watch._Feed(EventScope(), 0)
     for commit_ts in range(1, 101):
         feed.add(commit_ts, b"\x0a\x00")
     for through in range(100):
         message, reached = feed.message_after(through)
-        found = state_pb2.ReplayResponse.FromString(message)
-        assert (len(found.events), reached) == (100 - through, 100)
+        results = state_pb2.ReplayResponse.FromString(message)
+        assert (len(results.events), reached) == (100 - through, 100)
     assert len(feed._messages) <= 16
 
 
-def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
+def test_watcher_gets_commits_made_while_it_read_the_past(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             pacer = Pacer(lambda: False, Outbox(print))
@@ -170,9 +168,7 @@ def test_a_follower_gets_what_was_committed_while_it_read_the_past(tmp_path):
     run(scenario)
 
 
-def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_them(
-    tmp_path, monkeypatch
-):
+def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
     read_feed, follow, followed = watch.WatchHub._read_feed, watch.WatchHub.follow, []
 
     def noted(self, scope, *arguments, **more):
@@ -208,7 +204,7 @@ def test_events_that_cannot_be_read_end_only_the_streams_of_those_who_follow_the
     run(scenario)
 
 
-def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp_path, monkeypatch):
+def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path, monkeypatch):
     slept_s, sleep, calls = [], asyncio.sleep, iter(range(1_000_000))
 
     async def noted(seconds):
@@ -217,7 +213,7 @@ def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp
 
     async def scenario(size_bytes, has_rested):
         async with serving(tmp_path / str(size_bytes)) as node:
-            # Between two looks at this clock a millisecond has passed.
+            # This clock advances a millisecond on each call.
             pacer = Pacer(lambda: True, Outbox(print), processor_s=lambda: next(calls) / 1000)
             served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
@@ -234,11 +230,11 @@ def test_beside_commits_followers_rest_for_what_they_work_and_what_they_send(tmp
     run(
         scenario,
         1_000_000,
-        lambda: max(slept_s) * watch._SENT_BYTES_A_SECOND > 1_000_000,
+        lambda: max(slept_s) * watch._SENT_BYTES_PER_SECOND > 1_000_000,
     )
 
 
-def test_followers_get_nothing_more_while_too_much_is_unread(tmp_path):
+def test_watchers_pause_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             outbox = Outbox(print)

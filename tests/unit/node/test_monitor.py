@@ -6,10 +6,10 @@ import re
 
 import pytest
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.node.monitor import Monitor
 from statehouse_server.node.monitoring import usage
 from statehouse_server.node.monitoring.http import HttpServer
 from statehouse_server.node.monitoring.metrics import METRICS
-from statehouse_server.node.monitoring.monitor import Monitor
 from statehouse_server.status import Phase
 
 from tests.helpers.served_node import run, serving
@@ -69,7 +69,7 @@ def test_commits_are_counted_by_outcome(tmp_path):
     run(scenario)
 
 
-def test_a_linearizable_read_shows_how_long_the_leader_took_to_prove_that_it_leads(tmp_path):
+def test_linearizable_read_records_the_barrier_latency(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             monitor = monitor_of(served)
@@ -83,7 +83,7 @@ def test_a_linearizable_read_shows_how_long_the_leader_took_to_prove_that_it_lea
     run(scenario)
 
 
-def test_calls_are_counted_by_method_and_code_however_they_come(tmp_path):
+def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             monitor = monitor_of(served)
@@ -118,12 +118,12 @@ def test_calls_are_counted_by_method_and_code_however_they_come(tmp_path):
 
 
 def calls_of(counted):
-    """How many calls ended, by method and code; without those that never did."""
-    found = [(CALLS.fullmatch(name), number) for name, number in counted.items()]
-    return {f"{match[2]} {match[1]}": number for match, number in found if match and number}
+    """The non-zero call counts, by method and code."""
+    results = [(CALLS.fullmatch(name), number) for name, number in counted.items()]
+    return {f"{match[2]} {match[1]}": number for match, number in results if match and number}
 
 
-def test_a_member_shows_how_long_ago_its_history_was_confirmed(tmp_path):
+def test_history_confirmed_age(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             monitor, name = monitor_of(served), "statehouse_history_confirmed_age_seconds"
@@ -136,7 +136,7 @@ def test_a_member_shows_how_long_ago_its_history_was_confirmed(tmp_path):
     run(scenario)
 
 
-def test_a_follower_leaves_to_the_leader_what_only_it_knows(tmp_path):
+def test_follower_omits_leader_only_metrics(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             monitor = monitor_of(served)
@@ -154,21 +154,21 @@ def test_a_follower_leaves_to_the_leader_what_only_it_knows(tmp_path):
     run(scenario)
 
 
-def test_a_scrape_shows_every_metric_and_no_name_of_a_user(tmp_path):
+def test_scrape_has_every_metric_and_no_user_data(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             await served.commit(("secret-agent", "secret-key", '"secret-value"'))
             served.node.counts.confirm_history()
             text = monitor_of(served)._metrics().text
             # This node has no certificate.
-            names = [one.name for one in METRICS if "_certificate_" not in one.name]
+            names = [item.name for item in METRICS if "_certificate_" not in item.name]
             assert re.findall(r"^# HELP (\S+)", text, re.M) == names
             assert "secret" not in text
 
     run(scenario)
 
 
-def test_labels_cannot_break_out_of_their_quotes(tmp_path):
+def test_label_values_are_escaped(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             counted = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
@@ -186,7 +186,7 @@ def test_labels_cannot_break_out_of_their_quotes(tmp_path):
         (Phase.JOINING, None, "not ready: joining, no leader is known\n"),
     ],
 )
-def test_a_node_is_ready_while_it_can_answer_or_name_the_leader(tmp_path, phase, leader, text):
+def test_node_is_ready_while_it_can_serve_or_redirect(tmp_path, phase, leader, text):
     async def scenario():
         async with serving(tmp_path) as served:
             served.node.phase = phase
@@ -197,3 +197,18 @@ def test_a_node_is_ready_while_it_can_answer_or_name_the_leader(tmp_path, phase,
             assert (page.text, page.status) == (text, 200 if text == "ready\n" else 503)
 
     run(scenario)
+
+
+def test_debug_level_logs_each_call_without_its_data(tmp_path, caplog):
+    async def scenario():
+        async with serving(tmp_path) as served:
+            names = {"namespace": "ns", "agent_id": "secret-agent", "key": "secret-key"}
+            await served.call("state", "Get", **names)
+            assert "Call completed" not in caplog.messages
+            with caplog.at_level("DEBUG", logger="statehouse"):
+                await served.call("state", "Get", **names)
+
+    run(scenario)
+    (fields,) = [record.fields for record in caplog.records if record.message == "Call completed"]
+    assert fields.pop("duration_ms") >= 0
+    assert fields == {"method": "StateService/Get", "code": "OK"}

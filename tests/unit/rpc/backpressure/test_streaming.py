@@ -1,4 +1,4 @@
-"""Rows become messages of bounded size, and the client hears of a read that takes long."""
+"""Rows are streamed in bounded messages, with keepalives during long reads."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_message_ends_with_the_row_that_fills_it():
     assert [len(chunk) for chunk in sent(["", big, "", big, big])] == [2, 2, 1]
 
 
-def test_a_read_gives_way_by_time_however_few_rows_it_has_read():
+def test_read_yields_by_time_regardless_of_row_count():
     now_s, rounds = 0.0, 0
 
     async def scenario():
@@ -74,7 +74,7 @@ def test_a_read_gives_way_by_time_however_few_rows_it_has_read():
     assert rounds >= 100
 
 
-def test_a_row_that_fills_a_message_is_encoded_beside_the_event_loop():
+def test_oversized_row_is_encoded_in_a_thread():
     threads = []
 
     def noted(keys):
@@ -84,7 +84,7 @@ def test_a_row_that_fills_a_message_is_encoded_beside_the_event_loop():
     async def scenario():
         pacer = Pacer(lambda: False, Outbox(print))
         rows = ["small", "x" * limits.CHUNK_BYTES_MAX, *["small"] * 10]
-        return [one async for one in messages(pacer, rows, len, noted)]
+        return [item async for item in messages(pacer, rows, len, noted)]
 
     assert len(asyncio.run(scenario())) == 2
     assert threads == [False, True]
@@ -96,7 +96,7 @@ def test_a_long_search_sends_what_it_has_found(monkeypatch):
     assert sent([None, "a", None]) == [[], ["a"], []]
 
 
-def test_so_many_rows_at_most_count_no_none_and_zero_is_all():
+def test_at_most_ignores_none_and_zero_means_all():
     rows = [None, 1, None, 2, 3]
     assert list(at_most(rows, 2)) == [None, 1, None, 2]
     assert list(at_most(rows, 0)) == rows

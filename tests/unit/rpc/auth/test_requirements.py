@@ -1,4 +1,4 @@
-"""Every method says which rights it needs, and transactions need them by what they do."""
+"""The permissions that each method and each operation requires."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from statehouse_server.rpc.server import SERVICES
 from tests.oracle.writing import append, delete, expect, mark, read_range, transaction, write
 
 
-def test_no_method_is_without_a_row():
+def test_every_method_has_requirements():
     served = {method.path for service in SERVICES for method in methods(service).values()}
     assert served == set(NEEDS)
 
 
-def test_every_row_can_be_asked_with_an_empty_request():
+def test_requirements_accept_an_empty_request():
     for service in SERVICES:
         for method in methods(service).values():
             for need in NEEDS[method.path](method.request()):
@@ -45,22 +45,22 @@ def test_every_row_can_be_asked_with_an_empty_request():
     ],
     ids=repr,
 )
-def test_an_operation_needs_what_it_does(operation, needs):
+def test_permissions_required_by_operations(operation, needs):
     assert [str(need) for need in needs_of(transaction(operation, sequence=1))] == needs
 
 
-def test_conditions_need_the_right_to_read():
+def test_preconditions_require_read_permission():
     conditions = [expect("k", Expectation.VERSION, 1, agent="secret")]
     ranges = [read_range("", agent="other")]
-    made = transaction(write("k"), preconditions=conditions, ranges=ranges, sequence=1)
-    assert set(needs_of(made)) == {
+    created = transaction(write("k"), preconditions=conditions, ranges=ranges, sequence=1)
+    assert set(needs_of(created)) == {
         Need("write", "default", "a"),
         Need("read", "default", "secret"),
         Need("read", "default", "other"),
     }
 
 
-def test_only_admins_replay_everything_for_it_has_the_tokens_of_users_in_it():
+def test_full_replay_requires_admin_because_it_includes_token_hashes():
     def verbs(**fields):
         request = state_pb2.ReplayRequest(**fields)
         return [need.verb for need in NEEDS["/statehouse.v2.StateService/Replay"](request)]
@@ -69,11 +69,11 @@ def test_only_admins_replay_everything_for_it_has_the_tokens_of_users_in_it():
     assert verbs(namespace="ns") == verbs(proof_only=True) == ["read"]
 
 
-def test_a_read_without_keys_needs_a_right_if_it_tells_of_an_agent():
+def test_read_without_keys_requires_permission_if_it_reveals_an_agent():
     def needs(**fields):
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", **fields)
         return [str(need) for need in NEEDS["/statehouse.v2.StateService/GetMany"](request)]
 
     assert needs() == needs(at={"commit_ts": 1}) == []
-    # The refusal of a label that is not there lists those that are.
+    # The error for a missing label lists the existing ones.
     assert needs(at={"label": "l"}) == needs(keys=["k"]) == needs(verified={}) == ["read ns/a"]

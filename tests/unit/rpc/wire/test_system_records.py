@@ -1,4 +1,4 @@
-"""Labels, forks and cursors as clients set and see them: as marks, never by what records them."""
+"""Clients set and see labels, forks and cursors as marks, never by their internal keys."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ Code = grpc.StatusCode
 
 
 async def refusal(node, *operations, **fields):
-    with pytest.raises(CallError) as refused:
+    with pytest.raises(CallError) as error:
         await node.commit(*operations, **fields)
-    return refused.value
+    return error.value
 
 
 def marks(pages):
@@ -40,14 +40,14 @@ def test_marks_come_back_in_events_as_marks_without_a_key(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            answer = await node.commit(label("a", "before", 1), label("a", "other", 1))
-            assert list(answer.versions) == [1, 1]
+            response = await node.commit(label("a", "before", 1), label("a", "other", 1))
+            assert list(response.versions) == [1, 1]
             await node.commit(label("a", "before", 0))
             await node.commit(fork("b", "a", 1))
             await node.commit(cursor("mine", 2, agent_id="a", prefix="k"))
             await node.commit(cursor("mine", deleted=True))
-            told = marks(await node.call("state", "Replay"))
-            assert [(agent, key, version) for agent, key, version, _ in told] == [
+            result = marks(await node.call("state", "Replay"))
+            assert [(agent, key, version) for agent, key, version, _ in result] == [
                 ("a", "", 1),
                 ("a", "", 1),
                 ("a", "", 2),
@@ -55,7 +55,7 @@ def test_marks_come_back_in_events_as_marks_without_a_key(tmp_path):
                 ("", "", 1),
                 ("", "", 2),
             ]
-            first, _, gone, forked, at, ended = [mark for *_, mark in told]
+            first, _, gone, forked, at, ended = [mark for *_, mark in result]
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
             assert (gone.label.name, gone.label.commit_ts) == ("before", 0)
             assert (forked.fork.parent_id, forked.fork.commit_ts) == ("a", 1)
@@ -79,21 +79,21 @@ def test_marks_are_no_keys_of_an_agent_and_cursors_no_agent(tmp_path):
     run(scenario)
 
 
-def test_the_version_a_mark_must_have_is_checked_and_a_conflict_speaks_in_words(tmp_path):
+def test_expected_version_of_a_mark_is_checked(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             await node.commit(cursor("mine", 1, if_version=0))
-            refused = await refusal(node, cursor("mine", 1, if_version=0))
-            assert refused.code is Code.ABORTED
-            (conflict,) = refused.details.conflicts
+            error = await refusal(node, cursor("mine", 1, if_version=0))
+            assert error.code is Code.ABORTED
+            (conflict,) = error.details.conflicts
             assert (conflict.agent_id, conflict.key) == ("", "cursor mine")
             assert (conflict.version, conflict.actual_version) == (0, 1)
-            assert "\0" not in refused.text
-            assert "\\x00" not in refused.text
+            assert "\0" not in error.text
+            assert "\\x00" not in error.text
             wanted = {"if_version": 7, "if_version_given": True}
-            refused = await refusal(node, label("a", "x", 1, **wanted))
-            (conflict,) = refused.details.conflicts
+            error = await refusal(node, label("a", "x", 1, **wanted))
+            (conflict,) = error.details.conflicts
             assert (conflict.agent_id, conflict.key) == ("a", "label x")
             await node.commit(cursor("mine", 2, if_version=1))
 
@@ -114,15 +114,15 @@ def test_the_version_a_mark_must_have_is_checked_and_a_conflict_speaks_in_words(
         (lease("a", ""), "REASON_STALE_OWNER", Code.FAILED_PRECONDITION),
     ],
 )
-def test_a_mark_that_cannot_be_set_is_refused_for_a_stated_reason(tmp_path, told, reason, code):
+def test_mark_that_cannot_be_set_is_rejected_with_a_reason(tmp_path, told, reason, code):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             await node.commit(("late", "k", "1"))
-            refused = await refusal(node, told, sequence=9)
-            assert (refused.reason, refused.code) == (reason, code)
+            error = await refusal(node, told, sequence=9)
+            assert (error.reason, error.code) == (reason, code)
             again = await refusal(node, told, sequence=9)
-            assert again.details == refused.details
+            assert again.details == error.details
             assert len((await node.call("state", "Replay"))[0].events) == 2
 
     run(scenario)
@@ -137,7 +137,7 @@ def changed(told, **fields):
     [
         (changed(label("a", "x", 1), key="k"), "leave it empty"),
         (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
-        (changed(label("a", "x", 1), mark={}), "is empty; say what to set"),
+        (changed(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
         (changed(label("a", "x", 1), namespace=""), "namespace is empty"),
         (label("", "x", 1), "agent_id is empty"),
         (label("a", "", 1), "label.name is empty"),
@@ -160,13 +160,13 @@ def changed(told, **fields):
         (changed(cursor("mine", 1), agent_id="a"), "belongs to its namespace"),
     ],
 )
-def test_a_mark_that_makes_no_sense_is_refused_in_words(tmp_path, told, words):
+def test_invalid_mark_is_rejected(tmp_path, told, words):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await refusal(node, told)
-            assert refused.code in (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE)
-            assert words in refused.text
+            error = await refusal(node, told)
+            assert error.code in (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE)
+            assert words in error.text
             assert len((await node.call("state", "Replay"))[0].events) == 1
 
     run(scenario)
@@ -176,18 +176,18 @@ def test_a_mark_that_makes_no_sense_is_refused_in_words(tmp_path, told, words):
     ("agent_id", "key"),
     [("a", "\0label\0x"), ("b", "\0fork"), ("\0cursors", "mine"), ("a", "\0anything")],
 )
-def test_what_records_a_mark_cannot_be_named_by_clients(tmp_path, agent_id, key):
+def test_clients_cannot_name_internal_keys(tmp_path, agent_id, key):
     async def scenario():
         async with serving(tmp_path) as node:
             named = {"namespace": "ns", "agent_id": agent_id, "key": key}
-            refused = await refusal(node, operation(agent_id, key, "1"))
-            assert refused.reason == "REASON_INVALID_ARGUMENT"
+            error = await refusal(node, operation(agent_id, key, "1"))
+            assert error.reason == "REASON_INVALID_ARGUMENT"
             wanted = {**named, "version": 0}
             for beside in (("a", "k", "1"), cursor("mine", 0), label("a", "x", 1)):
-                refused = await refusal(node, beside, preconditions=[wanted])
-                assert refused.reason == "REASON_INVALID_ARGUMENT"
-            refused = await node.expect_error("state", "Get", **named)
-            assert refused.reason == "REASON_INVALID_ARGUMENT"
+                error = await refusal(node, beside, preconditions=[wanted])
+                assert error.reason == "REASON_INVALID_ARGUMENT"
+            error = await node.expect_error("state", "Get", **named)
+            assert error.reason == "REASON_INVALID_ARGUMENT"
 
     run(scenario)
 
@@ -196,12 +196,12 @@ def test_a_lease_is_renewed_alone_by_its_token(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             token = (await node.commit(lease("a", "x", "me", 10**7))).commit_ts
-            refused = await refusal(node, lease("a", "x", "you", 10**7))
-            assert refused.reason == "REASON_LEASE_HELD"
+            error = await refusal(node, lease("a", "x", "you", 10**7))
+            assert error.reason == "REASON_LEASE_HELD"
             assert (await node.commit(lease("a", "x", renew=token))).commit_ts == token
             assert (await refusal(node, lease("a", "x", renew=9))).reason == "REASON_LEASE_LOST"
-            refused = await refusal(node, lease("a", "x", renew=token), ("a", "k", "1"))
-            assert refused.reason == "REASON_INVALID_ARGUMENT"
+            error = await refusal(node, lease("a", "x", renew=token), ("a", "k", "1"))
+            assert error.reason == "REASON_INVALID_ARGUMENT"
             (page,) = await node.call("state", "ListLeases", namespace="ns")
             assert [(held.name, held.holder) for held in page.leases] == [("x", "me")]
 
@@ -212,8 +212,8 @@ def test_a_fork_is_the_only_operation_of_its_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            refused = await refusal(node, fork("b", "a", 1), ("b", "k", "2"))
-            assert refused.reason == "REASON_INVALID_ARGUMENT"
+            error = await refusal(node, fork("b", "a", 1), ("b", "k", "2"))
+            assert error.reason == "REASON_INVALID_ARGUMENT"
             await node.commit(fork("b", "a", 1))
             got = await node.call("state", "Get", **{**KEY, "agent_id": "b"})
             assert (got.record.value.json, got.record.version) == (b"1", 1)

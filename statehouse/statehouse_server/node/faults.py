@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from statehouse_cluster.interfaces import Status
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
 from statehouse_server.node.expiry import CLOCK_DIFFERENCE_S_MAX
 from statehouse_server.node.translation import known_self
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from statehouse_cluster.interfaces import Status
-    from statehouse_cluster.settings import ClusterSettings
 
 _REPEAT_INTERVAL_S: Final = 3600.0
 """A persistent problem is logged once per interval."""

@@ -1,4 +1,4 @@
-"""A running node gives copies of its state; nothing of them stays, nor does an erased value."""
+"""Checkpoints of a running node are complete, and are cleaned up afterwards."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def no_copies(folder):
         await asyncio.sleep(0.01)
 
 
-def test_a_copy_is_whole_and_leaves_out_what_is_known(tmp_path):
+def test_checkpoint_is_complete_and_skips_known_files(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for number in range(20):
@@ -42,14 +42,14 @@ def test_a_copy_is_whole_and_leaves_out_what_is_known(tmp_path):
             again, rest = unpacked(await node.call("cluster", "CopyState", known=known))
             others = [file for file in again.files if file.fingerprint not in known]
             assert len(rest) == sum(file.size_bytes for file in others) < len(data)
-            refused = await node.expect_error("cluster", "CopyState", known=[b"short"])
-            assert refused.reason == "REASON_INVALID_ARGUMENT"
+            error = await node.expect_error("cluster", "CopyState", known=[b"short"])
+            assert error.reason == "REASON_INVALID_ARGUMENT"
             await no_copies(tmp_path)
 
     run(scenario)
 
 
-def test_a_node_below_its_reserve_gives_a_copy(tmp_path, monkeypatch):
+def test_checkpoint_works_below_the_disk_reserve(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -65,7 +65,7 @@ def test_a_node_below_its_reserve_gives_a_copy(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_a_copy_ends_when_its_reader_goes_or_it_is_aborted(tmp_path):
+def test_checkpoint_ends_when_its_reader_leaves_or_it_is_aborted(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(

@@ -52,8 +52,8 @@ def test_large_requests_are_read_a_few_at_a_time():
     run(scenario)
 
 
-def test_a_client_that_leaves_while_its_request_arrives_makes_no_fault():
-    """Else each wrote a traceback to the log."""
+def test_client_that_disconnects_mid_request_logs_no_error():
+    """Each such client used to write a traceback to the log."""
 
     async def scenario():
         call = Arriving()
@@ -83,7 +83,7 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
     run(scenario)
 
 
-def test_a_client_that_opens_many_calls_and_sends_nothing_keeps_nobody_waiting(monkeypatch):
+def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
     monkeypatch.setattr(request_budget, "_SLOW_S", 3600)
 
     async def scenario():
@@ -100,7 +100,7 @@ def test_a_client_that_opens_many_calls_and_sends_nothing_keeps_nobody_waiting(m
     run(scenario)
 
 
-def test_the_client_with_the_most_on_its_way_is_disconnected_when_it_is_too_much(monkeypatch):
+def test_client_with_the_most_undelivered_bytes_is_disconnected(monkeypatch):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     received = {"busy": 50_000, "greedy": 9_000, "modest": 3_000}
     disconnected = []
@@ -110,7 +110,7 @@ def test_the_client_with_the_most_on_its_way_is_disconnected_when_it_is_too_much
     assert disconnected == ["greedy"]
 
 
-def test_clients_that_are_connected_for_weeks_are_not_taken_for_greedy(monkeypatch):
+def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
     now_s, received, disconnected = 0.0, {"idle": 0}, []
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     monkeypatch.setattr(request_budget, "time", SimpleNamespace(monotonic=lambda: now_s))
@@ -126,7 +126,7 @@ def test_clients_that_are_connected_for_weeks_are_not_taken_for_greedy(monkeypat
     assert disconnected == ["idle"]
 
 
-def test_half_a_message_on_an_exchange_does_not_stay_for_ever(monkeypatch, tmp_path):
+def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_path):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1024 * 1024)
     monkeypatch.setattr(request_budget, "_INTERVAL_S", 0.0)
 
@@ -143,11 +143,11 @@ def test_half_a_message_on_an_exchange_does_not_stay_for_ever(monkeypatch, tmp_p
     run(scenario)
 
 
-def test_a_large_commit_leaves_nothing_behind_whether_it_is_taken_or_not(tmp_path):
+def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
     def large():
         objects = gc.get_objects()
         held = (gc.get_referents(each) for each in objects if each is not objects)
-        return sum(type(one) is bytes and len(one) > 900_000 for each in held for one in each)
+        return sum(type(item) is bytes and len(item) > 900_000 for each in held for item in each)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -168,14 +168,14 @@ def test_a_large_commit_leaves_nothing_behind_whether_it_is_taken_or_not(tmp_pat
         gc.enable()
 
 
-def test_a_large_commit_that_waits_for_its_outcome_is_kept_by_the_queue_alone(tmp_path):
+def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.hold = True
-            told = operation("a", "k", bytes(1_000_000))
+            result = operation("a", "k", bytes(1_000_000))
             before_bytes = allocated_bytes()
             sent = [
-                asyncio.create_task(node.commit(told, preconditions=[{**KEY, "version": 7}]))
+                asyncio.create_task(node.commit(result, preconditions=[{**KEY, "version": 7}]))
                 for _ in range(8)
             ]
             while len(node.consensus.held) < 8:

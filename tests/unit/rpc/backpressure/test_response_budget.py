@@ -71,8 +71,8 @@ def test_the_client_that_leaves_most_unread_is_disconnected_when_others_need_the
     asyncio.run(scenario())
 
 
-def test_all_who_wait_for_memory_look_for_the_client_that_holds_it_once():
-    """To disconnect one means to look through all open files."""
+def test_waiters_share_one_search_for_the_client_to_disconnect():
+    """Disconnecting a client scans all file descriptors."""
 
     async def scenario():
         disconnected, calls = [], []
@@ -90,7 +90,7 @@ def test_all_who_wait_for_memory_look_for_the_client_that_holds_it_once():
     asyncio.run(scenario())
 
 
-def test_a_client_that_reads_keeps_its_connection_and_there_is_room():
+def test_reading_client_keeps_its_connection():
     async def scenario():
         box, client = Outbox(pytest.fail), Client("quick", reads=True)
         for _ in range(100):
@@ -102,7 +102,7 @@ def test_a_client_that_reads_keeps_its_connection_and_there_is_room():
     asyncio.run(scenario())
 
 
-def test_a_client_that_never_reads_loses_its_call_in_the_end(monkeypatch):
+def test_call_of_a_client_that_never_reads_is_ended(monkeypatch):
     monkeypatch.setattr(response_budget, "_GIVE_UP_S", 0.05)
 
     async def scenario():

@@ -1,4 +1,4 @@
-"""What somebody has to mend is in the log, and not again with every status."""
+"""Problems that need an operator are logged, with rate limiting."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tests.helpers.served_node import run, serving
 
 @pytest.fixture
 def logged(tmp_path, caplog):
-    """The warnings of a node after its consensus, or what it knows, was changed."""
+    """Return the warnings that a node logs after a change to its consensus or settings."""
 
     def logged(change):
         async def scenario():
             async with serving(tmp_path) as served:
-                with caplog.at_level("WARNING", logger="statehouse_server.node"):
+                with caplog.at_level("WARNING", logger="statehouse.node"):
                     for term in (2, 3):
                         change(served)
                         served.consensus.set_status(term=term)
@@ -29,15 +29,15 @@ def logged(tmp_path, caplog):
     return logged
 
 
-def test_a_node_that_listens_elsewhere_than_its_cluster_says_is_told_so(logged):
+def test_outdated_advertised_address_is_logged(logged):
     def move(served):
         served.consensus.me = replace(served.consensus.me, client_address="127.0.0.1:9")
 
-    ((message, facts),) = logged(move)
-    assert (message, facts["known"]) == ("Advertised client address is out of date", "127.0.0.1:9")
+    ((message, fields),) = logged(move)
+    assert (message, fields["known"]) == ("Advertised client address is out of date", "127.0.0.1:9")
 
 
-def test_who_gives_peers_to_a_node_that_takes_none_is_told_so(logged):
+def test_ineffective_peer_settings_are_logged(logged):
     def give_peers(served):
         noted = served.node._faults
         noted._settings = replace(noted._settings, peer_listen="127.0.0.1:9")
@@ -47,7 +47,7 @@ def test_who_gives_peers_to_a_node_that_takes_none_is_told_so(logged):
     assert "Cannot add members" in message
 
 
-def test_a_leader_names_full_disks_and_wrong_clocks(logged):
+def test_leader_logs_full_disks_and_clock_skew(logged):
     def spoil(served):
         served.consensus.set_full_disks("n1")
         served.consensus.clocks_ahead = {"n2": -3600.0, "n3": 0.1}

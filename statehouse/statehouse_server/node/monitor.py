@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_server import status
 from statehouse_server.logs import Log
+from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitoring import usage
-from statehouse_server.node.monitoring.http import Page
+from statehouse_server.node.monitoring.http import HttpServer, Page
 from statehouse_server.node.monitoring.metrics import ScrapeData, exposition
+from statehouse_server.node.monitoring.usage import DiskUsage
+from statehouse_server.node.node import Node
 from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.supervisor import supervise
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_server.node.disk import NodeFiles
-    from statehouse_server.node.monitoring.http import HttpServer
-    from statehouse_server.node.monitoring.usage import DiskUsage
-    from statehouse_server.node.node import Node
 
 DISK_INTERVAL_S: Final = 10.0
 

@@ -27,14 +27,14 @@ class Leases:
         return self.leases.get(key)
 
 
-def test_a_lease_is_over_once_its_ttl_has_passed_without_a_renewal():
+def test_lease_expires_after_its_ttl_without_a_renewal():
     timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
     assert timers.ended(view, 11.9) == []
     assert timers.ended(view, 12.0) == [Expiration(b"a", 7)]
 
 
-def test_a_renewal_counts_from_its_own_time():
+def test_renewal_restarts_the_ttl():
     timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
     view.leases[b"a"] = LeaseRow(9, 2_000_000)
@@ -43,7 +43,7 @@ def test_a_renewal_counts_from_its_own_time():
     assert timers.ended(view, 13.5) == [Expiration(b"a", 9)]
 
 
-def test_an_end_that_did_not_get_through_is_proposed_again():
+def test_failed_expiration_is_proposed_again():
     timers, view = LeaseClock(), Leases(a=(7, 1_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
     assert timers.ended(view, 11.0) == [Expiration(b"a", 7)]
@@ -53,7 +53,7 @@ def test_an_end_that_did_not_get_through_is_proposed_again():
     assert timers.ended(view, 99.0) == []
 
 
-def test_renewals_and_leases_that_ended_take_no_memory():
+def test_outdated_heap_entries_are_dropped():
     timers = LeaseClock()
     for number in range(10_000):
         timers.renew(b"a", LeaseRow(number, 86_400_000_000), float(number))
@@ -65,7 +65,7 @@ def test_renewals_and_leases_that_ended_take_no_memory():
     assert timers.ended(view, 96_399.0) == [Expiration(b"a", 9_999)]
 
 
-def test_the_name_of_a_lease_is_kept_once_however_often_it_is_renewed():
+def test_lease_key_is_stored_once_across_renewals():
     timers = LeaseClock()
     for number in range(100):
         timers.renew(b"lease/%d" % 7, LeaseRow(number, 1_000_000), float(number))
@@ -73,7 +73,7 @@ def test_the_name_of_a_lease_is_kept_once_however_often_it_is_renewed():
     assert len({id(key) for _, key, _ in (*timers._due, *timers._held.values())}) == 1
 
 
-def test_the_clock_of_a_leader_must_be_near_those_of_a_majority():
+def test_leader_clock_must_be_close_to_a_quorum():
     assert clock_fault("n1", VOTERS, {"n2": 4.9, "n3": -3600.0}) == ""
     assert clock_fault("n1", ["n1"], {}) == ""
     fault = clock_fault("n1", VOTERS, {"n2": -7.25})
@@ -95,7 +95,7 @@ DAY_S = 86_400.0
     ],
     ids=["two others", "one answers", "only one other", "behind", "a minute", "alone"],
 )
-def test_a_clock_far_ahead_of_most_is_known_to_be_wrong(ahead_s, days):
+def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
     assert excess_us(ahead_s) == days * DAY_S * 1e6
 
 
@@ -105,7 +105,7 @@ def taken(agent, name, ttl_s):
 
 
 async def gone_after(served, is_there, began_s=None):
-    """The seconds until something is no longer there, from now on if it is not said."""
+    """The seconds until something disappears, measured from now by default."""
     began_s = time.monotonic() if began_s is None else began_s
     while True:
         with served.node._store.view() as view:
@@ -114,7 +114,7 @@ async def gone_after(served, is_there, began_s=None):
         await asyncio.sleep(0.01)
 
 
-def test_a_leader_ends_values_and_leases_in_time(tmp_path):
+def test_leader_expires_values_and_leases_on_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             began_s = time.monotonic()
@@ -128,7 +128,7 @@ def test_a_leader_ends_values_and_leases_in_time(tmp_path):
     run(scenario)
 
 
-def test_nothing_expires_while_the_clocks_disagree_and_the_status_says_so(tmp_path):
+def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.clocks_ahead = {"n2": 60.0}
@@ -146,7 +146,7 @@ def test_nothing_expires_while_the_clocks_disagree_and_the_status_says_so(tmp_pa
     run(scenario)
 
 
-def test_a_node_that_follows_ends_nothing_and_a_new_leader_begins_anew(tmp_path):
+def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             await served.commit(taken("a", "lock", 1))
@@ -161,7 +161,7 @@ def test_a_node_that_follows_ends_nothing_and_a_new_leader_begins_anew(tmp_path)
     run(scenario)
 
 
-def test_a_node_that_was_suspended_gives_a_holder_the_whole_ttl_again(tmp_path):
+def test_suspended_node_grants_the_full_ttl_again(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             await served.commit(taken("a", "lock", 1))
@@ -173,26 +173,26 @@ def test_a_node_that_was_suspended_gives_a_holder_the_whole_ttl_again(tmp_path):
     run(scenario)
 
 
-def test_each_lease_wakes_those_who_wait_for_it(tmp_path):
+def test_each_lease_wakes_its_waiters(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            endings, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
+            expirations, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
             await served.commit(taken("a", "lock", 60))
-            first = asyncio.ensure_future(endings.wait_for_end(key, 5))
+            first = asyncio.ensure_future(expirations.wait_for_end(key, 5))
             await asyncio.sleep(0)
-            second = asyncio.ensure_future(endings.wait_for_end(key, 5))
-            endings._wake(key)
+            second = asyncio.ensure_future(expirations.wait_for_end(key, 5))
+            expirations._wake(key)
             assert await first
             assert not second.done()
-            endings._wake(key)
+            expirations._wake(key)
             assert await second
-            assert not await endings.wait_for_end(key, 0.01)
-            assert endings._waiters == {}
+            assert not await expirations.wait_for_end(key, 0.01)
+            assert expirations._waiters == {}
 
     run(scenario)
 
 
-def test_a_client_cannot_end_what_is_not_its_own():
+def test_client_cannot_expire_what_it_does_not_own():
     fields = common_pb2.ErrorDetails.DESCRIPTOR.file.pool.FindMessageTypeByName(
         "statehouse.v2.CommitRequest"
     ).fields_by_name

@@ -1,4 +1,4 @@
-"""The connections of clients, found among the open files."""
+"""Finding client connections among the file descriptors."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from statehouse_server.rpc.backpressure import sockets
         (("fe80::1", 80, 0, 4), "ipv6:%5Bfe80::1%254%5D:80"),
     ],
 )
-def test_clients_have_the_names_that_grpc_gives_them(address, name):
+def test_client_names_match_grpc_peer_names(address, name):
     assert sockets.name_of(*address) == name
 
 
-def test_clients_that_hold_the_last_open_files_are_disconnected(tmp_path):
+def test_clients_holding_the_last_file_descriptors_are_disconnected(tmp_path):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=300))
@@ -42,11 +42,11 @@ def test_clients_that_hold_the_last_open_files_are_disconnected(tmp_path):
             pass
         count = sockets.disconnect_surplus(port)
         assert 0 < count < len(accepted)
-        # The server closes what has ended: then there are files for others again.
+        # The server closes the ended connections, which frees their descriptors.
         ended, _, _ = select.select(accepted, [], [], 0)
         assert len(ended) == count
-        for one in ended:
-            one.close()
+        for item in ended:
+            item.close()
         with closing(socket.create_connection(("127.0.0.1", port))):
             assert os.listdir(tmp_path) == []
         assert sockets.disconnect_surplus(port) == 0

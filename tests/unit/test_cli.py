@@ -1,4 +1,4 @@
-"""A node alone that other machines can reach makes its own certificates, and keeps them."""
+"""Output of the recovery commands, and self-generated certificates."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from statehouse_server.recovery.force_new_cluster import NewCluster
 from statehouse import config as sdk_config
 
 
-def test_who_makes_a_cluster_that_cannot_grow_learns_it_at_once(tmp_path):
-    for flags, told in (
+def test_new_cluster_reports_whether_members_can_be_added(tmp_path):
+    for flags, result in (
         ({}, "to allow that, create it again with --peer-listen"),
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config
-        assert told in cli._described(settings, NewCluster("new", Head(), 1))
+        assert result in cli._described(settings, NewCluster("new", Head(), 1))
 
 
-def test_a_node_that_secures_itself_has_all_that_init_makes(tmp_path):
+def test_self_generated_certificates_match_cert_init_and_are_reused(tmp_path):
     flags = {"listen": "0.0.0.0:4000", "data_dir": tmp_path / "data"}
     settings = cli.secured(config.load(flags, {}, None).config)
     before = cli.certificates(settings)

@@ -1,4 +1,4 @@
-"""Erased values leave every file of a node, whatever happens to it meanwhile."""
+"""Erased values are removed from every file of a node, despite concurrent activity."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from tests.helpers.waiting import eventually
 from tests.oracle.writing import START_US, Writer, mark, write
 
 
-def test_a_copy_that_arrives_while_files_are_cleared_is_cleared_too(tmp_path):
+def test_snapshot_installed_during_a_purge_is_purged_too(tmp_path):
     writer, store = Writer(), StateStore(tmp_path / "state", now_us=lambda: START_US)
-    for index, one in enumerate((write("k"), mark(Erasure("k")), write("l")), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(one)]))], Position(index, 1), None)
+    for index, item in enumerate((write("k"), mark(Erasure("k")), write("l")), 1):
+        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     store.copy(tmp_path / "copy")
     cleared = asyncio.run(_clear_while_a_copy_arrives(store, tmp_path / "copy"))
     assert cleared == ["db-1", "db-2"]
     store.close()
 
 
-def test_a_disk_is_not_called_clear_while_readers_keep_old_files(tmp_path, monkeypatch):
+def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypatch):
     """One reads from a database that was replaced, the other one began before the erasure."""
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     secret, writer = b"secret-of-a-person", Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
 
     def apply(index, operation):
-        place = Position(index, 1)
-        store.apply([Entry(*place, store.group([writer.submit(operation)]))], place, None)
+        position = Position(index, 1)
+        store.apply([Entry(*position, store.group([writer.submit(operation)]))], position, None)
 
     apply(1, write("k", b'"%b"' % secret))
     early = store.view()
@@ -181,7 +181,7 @@ def test_erasure_waits_for_snapshots_and_unfinished_backups(follower, tmp_path, 
     assert follower.holds(secret)
     assert not follower.store.erased_through
     if copy.suffix:
-        # The backup's copy is complete, and nobody reads it.
+        # The backup's checkpoint is complete, and has no reader.
         copy.rename(copy.with_suffix(""))
     else:
         shutil.rmtree(copy)
@@ -231,15 +231,15 @@ def _settings(folder):
 
 
 async def _clear_while_a_copy_arrives(store, copy):
-    """Returns the databases that were cleared until the node called its disk clear."""
-    cleared, answers = [], [TimeoutError, store.install]
+    """Return the databases that were purged before the node confirmed the erasure."""
+    cleared, responses = [], [TimeoutError, store.install]
 
     def erase_log(_index):
         # The raft thread is busy with its disk at first, then it installs a snapshot.
-        if answers and (answer := answers.pop(0)) is TimeoutError:
+        if responses and (response := responses.pop(0)) is TimeoutError:
             raise TimeoutError
         if copy.exists():
-            answer(copy)
+            response(copy)
 
     def compact_erased(after, compact=store.compact_erased):
         cleared.append(store.database_path.name)
@@ -253,7 +253,7 @@ async def _clear_while_a_copy_arrives(store, copy):
 
 
 def _erasing(store, folder, erase_log):
-    """Starts to clear the disk of a follower; returns the faults it finds, too."""
+    """Start purging a follower's disk. Also returns the list of its fatal errors."""
     faults = []
     consensus = SimpleNamespace(
         erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)

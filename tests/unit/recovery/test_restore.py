@@ -1,4 +1,4 @@
-"""A backup becomes a new cluster with the same history, and nobody's leases."""
+"""A restore creates a new cluster with the same history and no leases."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def backup(tmp_path):
     store.close()
 
 
-def test_the_new_cluster_goes_on_from_the_backup(backup, tmp_path):
+def test_new_cluster_continues_from_the_backup(backup, tmp_path):
     cluster = restore(backup, tmp_path / "new", **PLACE)
     cluster_id, head = cluster.cluster_id, cluster.head
     assert cluster_id != "old"
@@ -68,7 +68,7 @@ def test_the_new_cluster_goes_on_from_the_backup(backup, tmp_path):
 
 
 @pytest.mark.parametrize("at", [2, datetime.fromtimestamp(START_US / 1e6, UTC)])
-def test_it_may_end_at_an_earlier_point(backup, tmp_path, at):
+def test_point_in_time_restore(backup, tmp_path, at):
     head = restore(backup, tmp_path / "new", **PLACE, at=at).head
     assert head.commit_ts == (2 if at == 2 else 4)
 
@@ -106,7 +106,7 @@ def test_restore_warns_of_a_stale_backup(backup, tmp_path):
     assert warnings == [f"{stale} is {backup_file.STALE}"]
 
 
-def test_a_point_outside_of_the_backup_is_refused(backup, tmp_path):
+def test_point_outside_the_backup_is_rejected(backup, tmp_path):
     with pytest.raises(StoreOpenError, match="no commit 9: the history has 1 to 3"):
         restore(backup, tmp_path / "new", **PLACE, at=9)
     with pytest.raises(StoreOpenError, match="no commit that early"):
@@ -114,7 +114,7 @@ def test_a_point_outside_of_the_backup_is_refused(backup, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-def test_what_cannot_be_restored_leaves_nothing_behind(backup, tmp_path):
+def test_failed_restore_leaves_nothing_behind(backup, tmp_path):
     new = tmp_path / "new"
     new.mkdir()
     (new / "mine").write_text("precious")
@@ -133,7 +133,7 @@ def test_what_cannot_be_restored_leaves_nothing_behind(backup, tmp_path):
     assert list(new.iterdir()) == []
 
 
-def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_path, monkeypatch):
+def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, monkeypatch):
     new, killed = tmp_path / "new", tmp_path / "killed"
 
     def kill(*_):
@@ -153,9 +153,7 @@ def test_a_restore_that_was_killed_is_not_started_and_begins_anew(backup, tmp_pa
         restore(backup, killed, **PLACE)
 
 
-def test_what_a_kill_left_in_the_first_moment_is_used_and_never_what_somebody_put_there(
-    backup, tmp_path
-):
+def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup, tmp_path):
     new = tmp_path / "new"
     DataDirectory.open(new).close()
     (new / "secure").mkdir()
@@ -179,9 +177,9 @@ def test_a_restore_that_fails_removes_only_what_it_made(backup, tmp_path, monkey
     assert [path.name for path in new.iterdir()] == ["mine"]
 
 
-def test_what_was_erased_since_is_erased_again(backup, tmp_path):
+def test_later_erasures_are_repeated(backup, tmp_path):
     listed = tmp_path / "erased"
-    # As commands wrote it, one after the other; of an agent that began later there is no value.
+    # The concatenated output of several commands. An agent created later has nothing to erase.
     listed.write_text("""
 {
   "namespace": "default", "agent": "a", "key": "k", "prefix": "", "before": 0,
@@ -205,8 +203,8 @@ def test_what_was_erased_since_is_erased_again(backup, tmp_path):
 
 
 @pytest.mark.parametrize("at", [None, 4])
-def test_what_is_lost_after_a_restore_is_not_taken_for_trimmed(tmp_path, at):
-    """Also where it ends before the rule that had trimmed what came before."""
+def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
+    """This holds even if the restore ends before the rule that trimmed the earlier history."""
     store, writer = OnRocksDB(tmp_path), Writer()
     operations = [write("beat"), write("beat"), write("goal", b"1"), write("goal", b"2")]
     rule = mark(system_records.Rule("", "beat", versions=1))
@@ -223,10 +221,10 @@ def test_what_is_lost_after_a_restore_is_not_taken_for_trimmed(tmp_path, at):
         assert faults(files.store) == []
         rows = files.store._database
         for key, version in (("beat", 1), ("goal", 3)):
-            place = record_key(latest_key("default", "a", key), version, 1)
-            record = rows.get(Table.RECORDS, place)
+            position = record_key(latest_key("default", "a", key), version, 1)
+            record = rows.get(Table.RECORDS, position)
             assert is_trimmed(record) == (key == "beat")
-        rows.write([(Table.RECORDS, place, trimmed_record(record, with_digest=True))], [])
+        rows.write([(Table.RECORDS, position, trimmed_record(record, with_digest=True))], [])
         (fault,) = faults(files.store)
         assert fault == "version 1 of key 'goal' is trimmed, and no retention rule covers it"
     finally:
@@ -243,10 +241,10 @@ def faults(store):
     [
         ("support", "entry 1 is invalid"),
         ('{"namespace": "default", "agent": "a", "commit_ts": 1} {}', "entry 2 is invalid"),
-        ('{"namespace": "default", "agent": "a", "commit_ts": "5"}', "number 1.*commit_ts"),
+        ('{"namespace": "default", "agent": "a", "commit_ts": "5"}', "entry 1.*commit_ts"),
     ],
 )
-def test_a_list_that_cannot_be_read_is_refused(tmp_path, text, fault):
+def test_invalid_erasure_list_is_rejected(tmp_path, text, fault):
     (tmp_path / "erased").write_text(text)
     with pytest.raises(RecoveryError, match=fault):
         read_list(tmp_path / "erased")
@@ -287,7 +285,7 @@ def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_reject
     assert restore(backup, tmp_path / "new", **PLACE, erasures=[known]).head.commit_ts == 3
 
 
-def test_an_erasure_that_nobody_could_have_made_is_refused(backup, tmp_path):
+def test_invalid_erasure_is_rejected(backup, tmp_path):
     wrong = PastErasure("default", "a\x00", 9)
     with pytest.raises(RecoveryError, match="the erasure at commit_ts 9"):
         restore(backup, tmp_path / "new", **PLACE, erasures=[wrong])
@@ -306,8 +304,8 @@ def test_backup_of_release_0_1_0_is_rejected(tmp_path):
 @pytest.mark.parametrize(
     "facts", [{"store_format": STORE_FORMAT + 1}, {"level": FEATURE_LEVEL + 1}]
 )
-def test_a_backup_of_a_later_release_is_refused(tmp_path, facts):
-    """By what `statehousectl`, which has nothing of the node, knows too."""
+def test_backup_of_a_later_release_is_rejected(tmp_path, facts):
+    """The check is shared with `statehousectl`, which does not depend on the server."""
     store = make_store(tmp_path, write("k"))
     later = back_up(store, tmp_path / "n1", tmp_path / "later", **facts)
     (held,) = facts.values()
@@ -317,5 +315,5 @@ def test_a_backup_of_a_later_release_is_refused(tmp_path, facts):
     store.close()
 
 
-def test_what_this_release_writes_it_restores():
+def test_backup_of_this_release_can_be_restored():
     assert backup_file.FEATURE_LEVEL == FEATURE_LEVEL

@@ -1,4 +1,4 @@
-"""A cluster of one is made from one member's disk: all of its log counts, and the disk stays."""
+"""Recovery from one member's disk applies its whole log, and never modifies that disk."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def seen(directory):
     return [(path, path.stat().st_mtime_ns, sha256(path.read_bytes()).digest()) for path in files]
 
 
-def test_what_was_not_applied_yet_counts_and_the_source_is_only_read(tmp_path):
+def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     source, target = make_member(tmp_path / "n2"), tmp_path / "new"
     before = seen(source)
     survivor = examine(source)
@@ -95,7 +95,7 @@ def test_what_was_not_applied_yet_counts_and_the_source_is_only_read(tmp_path):
     files.close()
 
 
-def test_a_damaged_log_can_be_left_out_and_the_authority_of_a_node_alone_comes_along(tmp_path):
+def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):
     source, target = make_member(tmp_path / "n2"), tmp_path / "new"
     (source / "secure").mkdir()
     (source / "secure/ca.key").write_text("secret")
@@ -111,7 +111,7 @@ def test_a_damaged_log_can_be_left_out_and_the_authority_of_a_node_alone_comes_a
     assert (target / "secure/ca.key").read_text() == "secret"
 
 
-def test_a_copy_that_breaks_off_leaves_nothing(tmp_path, monkeypatch):
+def test_failed_copy_leaves_nothing_behind(tmp_path, monkeypatch):
     source = make_member(tmp_path / "n2")
 
     def full(*_):
@@ -123,7 +123,7 @@ def test_a_copy_that_breaks_off_leaves_nothing(tmp_path, monkeypatch):
     assert not (tmp_path / "new").exists()
 
 
-def test_what_is_not_safe_is_refused_in_words(tmp_path, monkeypatch):
+def test_unsafe_recovery_is_rejected(tmp_path, monkeypatch):
     source = make_member(tmp_path / "n2")
     (tmp_path / "empty").mkdir()
     with pytest.raises(RecoveryError, match=r"is not a data directory: .*journal is missing"):
@@ -141,12 +141,12 @@ def test_what_is_not_safe_is_refused_in_words(tmp_path, monkeypatch):
     assert not (tmp_path / "new").exists()
 
 
-def test_a_cluster_that_cannot_be_asked_does_not_count_as_lost(monkeypatch):
-    """As when its nodes want certificates, and nobody gave them."""
+def test_unreadable_response_does_not_count_as_quorum_loss(monkeypatch):
+    """This happens if the nodes require certificates and none were passed."""
     monkeypatch.setattr(force_new_cluster, "_PROBE_S", 0.2)
     identity = SimpleNamespace(cluster_id="old", name="n1")
     with socket.create_server(("127.0.0.1", 0)) as n2, socket.create_server(("127.0.0.1", 0)) as n3:
-        there = [f"127.0.0.1:{one.getsockname()[1]}" for one in (n2, n3)]
+        there = [f"127.0.0.1:{item.getsockname()[1]}" for item in (n2, n3)]
         members = [
             Member(name, name, at, "") for name, at in zip("abc", (NOWHERE, *there), strict=True)
         ]
@@ -156,11 +156,11 @@ def test_a_cluster_that_cannot_be_asked_does_not_count_as_lost(monkeypatch):
             check_lost(SimpleNamespace(identity=identity, members=members), None)
         members[2] = Member("c", "c", NOWHERE, "")
         check_lost(SimpleNamespace(identity=identity, members=members), None)
-    # A node that was founded without an address for peers gets one in this way.
+    # This is how a node that was bootstrapped without a peer address gets one.
     check_lost(SimpleNamespace(identity=identity, members=[Member("a", "a", "", "")]), None)
 
 
-def test_whoever_recovers_a_second_disk_hears_of_the_cluster_made_of_the_first(monkeypatch):
+def test_recovering_a_second_disk_warns_about_the_first_new_cluster(monkeypatch):
     reply = SimpleNamespace(uuid="other", state="member", cluster_id="new")
     monkeypatch.setattr(force_new_cluster, "probe", lambda *_: reply)
     survivor = SimpleNamespace(

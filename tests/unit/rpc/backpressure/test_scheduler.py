@@ -1,4 +1,4 @@
-"""Long reads take turns, compete as equals at first, and rest later while commits are under way."""
+"""Long reads take turns, and are throttled after a while if commits are in flight."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Clock:
 
     @property
     def rests_s(self):
-        """The sleeps that are no short waits for commits."""
+        """The sleeps other than short waits for commits."""
         return [seconds for seconds in self.slept_s if seconds > scheduler._COMMIT_WAIT_S]
 
 
@@ -45,7 +45,7 @@ def pacer_of(clock, *, busy):
 
 
 async def read(pacer, clock, turns, worked_s):
-    """Works for so long in each of its turns; returns how often its turn was late."""
+    """Run a read for this long in each turn. Returns how often its turn was late."""
     long_read, waits = pacer.start(), 0
     for _ in range(turns):
         while not await long_read.resume():
@@ -55,7 +55,7 @@ async def read(pacer, clock, turns, worked_s):
     return waits
 
 
-def test_a_read_that_fails_as_its_turn_begins_leaves_it_to_others(clock):
+def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=False)
         room = pacer.room
@@ -72,7 +72,7 @@ def test_a_read_that_fails_as_its_turn_begins_leaves_it_to_others(clock):
     asyncio.run(scenario())
 
 
-def test_a_read_competes_as_an_equal_and_rests_only_after_its_first_work(clock):
+def test_read_is_throttled_only_after_its_initial_allowance(clock):
     worked_s = EQUAL_S / 4.9
     asyncio.run(read(pacer_of(clock, busy=True), clock, 5, worked_s))
     assert clock.rests_s == []
@@ -86,20 +86,20 @@ def test_between_turns_a_read_waits_for_commits_for_half_the_time_it_worked(cloc
     assert sum(clock.slept_s) == pytest.approx(0.15 / 2, abs=0.003)
 
 
-def test_without_commits_it_never_rests(clock):
+def test_no_throttling_without_commits(clock):
     asyncio.run(read(pacer_of(clock, busy=False), clock, 100, EQUAL_S))
     assert clock.slept_s == []
 
 
-def test_long_reads_rest_one_after_another_but_none_longer_than_the_bound(clock):
+def test_throttling_pauses_add_up_to_a_maximum(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=True)
         reads = [pacer.start(rests=True) for _ in range(50)]
-        for one in reads:
-            assert await one.resume()
+        for item in reads:
+            assert await item.resume()
             clock.now_s += 0.01
-            one.pause()
-        ends = [one._rest_until_s - clock.now_s for one in reads]
+            item.pause()
+        ends = [item._rest_until_s - clock.now_s for item in reads]
         assert ends == sorted(ends)
         assert REST_S_MAX - 0.01 <= ends[-1] <= REST_S_MAX
         return await read(pacer, clock, 1, 0)
@@ -107,22 +107,22 @@ def test_long_reads_rest_one_after_another_but_none_longer_than_the_bound(clock)
     asyncio.run(scenario())
 
 
-def test_a_read_that_has_to_wait_is_told_so_that_its_client_hears_of_it(clock):
+def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
     pacer = pacer_of(clock, busy=True)
 
     async def scenario():
-        one = pacer.start(rests=True)
-        assert await one.resume()
+        item = pacer.start(rests=True)
+        assert await item.resume()
         clock.now_s += 1
-        one.pause()
-        assert not await one.resume()
-        assert await one.resume()
-        one.pause()
+        item.pause()
+        assert not await item.resume()
+        assert await item.resume()
+        item.pause()
 
     asyncio.run(scenario())
 
 
-def test_only_one_read_works_between_two_rounds_of_the_event_loop():
+def test_one_read_runs_per_event_loop_iteration():
     async def scenario():
         rounds, worked_in = 0, []
 
@@ -163,7 +163,7 @@ def test_short_reads_end_one_after_another_and_a_long_one_lets_them_pass(clock):
     asyncio.run(scenario())
 
 
-def test_reads_that_wait_again_and_again_keep_their_places(monkeypatch):
+def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
     monkeypatch.setattr(scheduler, "QUIET_S", 0.001)
 
     async def scenario():
@@ -177,7 +177,7 @@ def test_reads_that_wait_again_and_again_keep_their_places(monkeypatch):
 
         first, *others = [pacer.start() for _ in range(20)]
         assert await first.resume()
-        waiting = [asyncio.create_task(work(name, one)) for name, one in enumerate(others)]
+        waiting = [asyncio.create_task(work(name, item)) for name, item in enumerate(others)]
         await asyncio.sleep(0.05)
         first.pause()
         async with asyncio.timeout(60):
@@ -192,7 +192,7 @@ def test_a_cancelled_read_passes_its_turn_on():
         pacer = Pacer(lambda: False, Outbox(print))
         first, second, third = [pacer.start() for _ in range(3)]
         assert await first.resume()
-        waiting = [asyncio.create_task(one.resume()) for one in (second, third)]
+        waiting = [asyncio.create_task(item.resume()) for item in (second, third)]
         await asyncio.sleep(0.01)
         first.pause()
         # The turn is on its way to the second when that is cancelled.

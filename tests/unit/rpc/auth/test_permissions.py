@@ -1,4 +1,4 @@
-"""Rules that follow others say what rules made anew would."""
+"""Incrementally updated rules equal rules that are built from scratch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def rules(*marks, before=None):
     return AccessRules(Access(1, {access.operation_of(mark).key: mark for mark in marks}), before)
 
 
-def test_only_what_changed_is_looked_up_again():
+def test_only_changed_users_are_recomputed():
     root, drop = user("root", "admin", token="r"), Role("drop", (Grant(("write",), "default"),))
     ada, bob = user("ada", "drop", token="a"), user("bob", "reader", token="b")
     first = rules(drop, root, ada, bob)
@@ -38,7 +38,7 @@ def test_only_what_changed_is_looked_up_again():
     assert second.of_user("bob") is not bob_may
     assert first.of_token(digest_of("b"))[0] is bob_may
 
-    # A role counts for all who have it, and a token of nodes ends with that of its admin.
+    # A role change affects all its users, and a node token is revoked with its admin token.
     look, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
     third = rules(look, late, ada, Revocation("1f"), before=second)
     assert third.of_user("ada").may_read("default", "x")
@@ -48,15 +48,15 @@ def test_only_what_changed_is_looked_up_again():
     assert third.of_token(digest_of(third.node_token))[0].user == NODE
 
 
-def test_who_reads_everything_does_not_read_who_the_users_are():
+def test_reader_of_everything_cannot_read_users():
     root, ada = user("root", "admin", token="r"), user("ada", "writer", token="a")
     known = rules(root, ada)
-    place = access.NAMESPACE, access.AGENT
+    position = access.NAMESPACE, access.AGENT
     assert known.of_user("ada").may_read("default", "x")
-    assert [known.of_user(name).may_read(*place) for name in ("ada", "root")] == [False, True]
+    assert [known.of_user(name).may_read(*position) for name in ("ada", "root")] == [False, True]
 
 
-def test_names_that_nobody_has_checked_yet_are_neither_kept_nor_logged_whole():
+def test_oversized_names_are_neither_cached_nor_logged_in_full():
     ada = rules(user("ada", "reader", token="a")).of_user("ada")
     huge = "x" * 4_000_000
     assert ada.may_read("default", huge)

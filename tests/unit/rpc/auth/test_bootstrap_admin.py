@@ -1,4 +1,4 @@
-"""Whoever may write to a node's folder can make an admin, with each token once."""
+"""A token hash in a node's certificate directory creates an admin, once per hash."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def admins(served):
     return [user for user in served.node.access().records.values() if user.name == "admin"]
 
 
-def test_each_digest_makes_an_admin_once(tmp_path):
+def test_each_hash_is_used_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
 
@@ -44,7 +44,7 @@ def test_each_digest_makes_an_admin_once(tmp_path):
     run(scenario)
 
 
-def test_an_admin_that_was_there_keeps_what_it_had(tmp_path):
+def test_existing_admin_keeps_its_roles_and_tokens(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             root = {"user": {"name": "root", "roles": ["admin"]}}
@@ -58,7 +58,7 @@ def test_an_admin_that_was_there_keeps_what_it_had(tmp_path):
     run(scenario)
 
 
-def test_a_file_without_a_digest_is_proposed_once(tmp_path):
+def test_invalid_file_is_proposed_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             (tmp_path / FILE).write_text("a token, not its digest")

@@ -1,4 +1,4 @@
-"""Answers and refusals tell nothing of agents that the caller may not read."""
+"""Responses and errors reveal nothing about agents that the caller may not read."""
 
 from __future__ import annotations
 
@@ -49,23 +49,23 @@ async def reading(directory):
         yield node, Reads(node.node, pacer, lambda: time.time_ns() // 1000)
 
 
-def test_a_run_that_others_took_part_in_does_not_tell_what_they_did(tmp_path):
+def test_shared_run_does_not_reveal_other_agents(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
             for agent in ("secret", "a"):
-                facts = {"run_id": "r", "reason": f"for {agent}"}
-                await node.commit((agent, "k", "1"), metadata=facts, txn_id=f"by-{agent}")
+                fields = {"run_id": "r", "reason": f"for {agent}"}
+                await node.commit((agent, "k", "1"), metadata=fields, txn_id=f"by-{agent}")
             request = history_pb2.RecentRunsRequest(namespace="ns", agent_id="a")
             runs = RecentActivity(reads).recent_runs(request, Clerk())
-            (told,) = [history_pb2.RecentRunsResponse.FromString(one) async for one in runs]
-            assert "secret" not in str(told)
-            assert told.runs[0].first.commit_ts == 1
-            assert told.runs[0].last.metadata.reason == "for a"
+            (response,) = [history_pb2.RecentRunsResponse.FromString(item) async for item in runs]
+            assert "secret" not in str(response)
+            assert response.runs[0].first.commit_ts == 1
+            assert response.runs[0].last.metadata.reason == "for a"
 
     run(scenario)
 
 
-def test_a_list_of_runs_has_only_those_that_wrote_to_what_the_caller_may_read(tmp_path):
+def test_run_list_has_only_runs_that_wrote_to_readable_agents(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
             for agent, run_id in (("a", "r1"), ("secret", "r2"), ("a", "r3"), ("secret", "r4")):
@@ -74,11 +74,11 @@ def test_a_list_of_runs_has_only_those_that_wrote_to_what_the_caller_may_read(tm
 
             async def runs(caller, **fields):
                 request = history_pb2.RecentRunsRequest(namespace="ns", **fields)
-                (told,) = [
-                    history_pb2.RecentRunsResponse.FromString(one)
-                    async for one in recent.recent_runs(request, caller)
+                (response,) = [
+                    history_pb2.RecentRunsResponse.FromString(item)
+                    async for item in recent.recent_runs(request, caller)
                 ]
-                return [run.run_id for run in told.runs], told.next
+                return [run.run_id for run in response.runs], response.next
 
             assert await runs(Caller()) == (["r4", "r3", "r2", "r1"], 0)
             assert await runs(Clerk()) == (["r3", "r1"], 0)
@@ -88,7 +88,7 @@ def test_a_list_of_runs_has_only_those_that_wrote_to_what_the_caller_may_read(tm
     run(scenario)
 
 
-def test_the_refusal_to_tell_a_cursor_does_not_name_what_it_follows(tmp_path):
+def test_cursor_error_does_not_name_its_agent(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
             await node.commit(("secret", "k", "1"))
@@ -104,7 +104,7 @@ def test_the_refusal_to_tell_a_cursor_does_not_name_what_it_follows(tmp_path):
     run(scenario)
 
 
-def test_nobody_learns_of_an_agent_by_saying_that_it_was_merged(tmp_path):
+def test_merge_label_does_not_reveal_an_agent(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
             await node.commit(("secret", "k", "1"))
@@ -114,8 +114,10 @@ def test_nobody_learns_of_an_agent_by_saying_that_it_was_merged(tmp_path):
 
             async def explained(caller):
                 explaining = HistoryService(reads).explain(request, caller)
-                (told,) = [history_pb2.ExplainResponse.FromString(one) async for one in explaining]
-                return [(one.event.commit_ts, len(one.reads)) for one in told.commits]
+                (response,) = [
+                    history_pb2.ExplainResponse.FromString(item) async for item in explaining
+                ]
+                return [(item.event.commit_ts, len(item.reads)) for item in response.commits]
 
             assert await explained(Caller()) == [(2, 1), (1, 0)]
             assert await explained(Clerk()) == [(2, 0)]
@@ -123,11 +125,11 @@ def test_nobody_learns_of_an_agent_by_saying_that_it_was_merged(tmp_path):
     run(scenario)
 
 
-def test_a_follower_who_may_no_longer_read_all_sees_no_reads_of_others(tmp_path):
+def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
     async def scenario():
         async with reading(tmp_path) as (node, reads):
-            followers = WatchHub(node.node, reads.pacer)
-            serve = asyncio.create_task(followers.run())
+            watchers = WatchHub(node.node, reads.pacer)
+            serve = asyncio.create_task(watchers.run())
             clerk = Clerk()
             clerk.sees_all = True
             request = state_pb2.ReplayRequest(
@@ -145,7 +147,7 @@ def test_a_follower_who_may_no_longer_read_all_sees_no_reads_of_others(tmp_path)
 
             await node.commit(("secret", "k", "1"))
             await write()
-            async with aclosing(Replays(reads, followers).replay(request, clerk)) as messages:
+            async with aclosing(Replays(reads, watchers).replay(request, clerk)) as messages:
                 assert [read.agent_id for read in (await next_event()).reads] == ["secret"]
                 clerk.sees_all = False
                 await write()
@@ -155,7 +157,7 @@ def test_a_follower_who_may_no_longer_read_all_sees_no_reads_of_others(tmp_path)
     run(scenario)
 
 
-def test_no_agent_is_looked_through_for_somebody_who_may_not_read_it(tmp_path, monkeypatch):
+def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, monkeypatch):
     async def caller(_):
         return Clerk()
 
@@ -173,15 +175,15 @@ def test_no_agent_is_looked_through_for_somebody_who_may_not_read_it(tmp_path, m
             for call in calls:
                 call["get"]["verified"] = {}
             stream = node.channel.stream_stream(EXCHANGE.path)()
-            refused = []
+            error = []
             for some in calls, calls[:1]:  # With others, and alone.
                 await stream.write(EXCHANGE.request(calls=some).SerializeToString())
                 answered = 0
                 while answered < len(some):
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
                     answered += len(replies)
-                    refused += [one.error.message for one in replies if one.HasField("error")]
-            assert refused == ["clerk may not read ns/secret"] * 2
+                    error += [item.error.message for item in replies if item.HasField("error")]
+            assert error == ["clerk may not read ns/secret"] * 2
             assert looked_at == ["a"]
 
     run(scenario)

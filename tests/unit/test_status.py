@@ -11,7 +11,7 @@ TOLD = {
 }
 
 
-def test_every_phase_has_an_answer_to_every_event():
+def test_every_phase_has_a_transition_for_every_event():
     assert set(TRANSITIONS) == set(Phase)
     for phase in Phase:
         assert set(TRANSITIONS[phase]) == set(Event)
@@ -38,7 +38,7 @@ def test_a_node_in_any_phase_can_be_stopped(phase):
 
 
 @pytest.mark.parametrize("event", list(TOLD))
-def test_a_starting_node_goes_where_consensus_says(event):
+def test_starting_node_follows_consensus(event):
     assert next_phase(Phase.STARTING, event) is TOLD[event]
 
 
@@ -48,17 +48,17 @@ def test_a_voter_never_goes_back_to_forming_or_joining(event):
     assert next_phase(Phase.REMOVED, event) is Phase.REMOVED
 
 
-def test_a_removal_that_did_not_survive_an_election_is_taken_back():
+def test_removal_lost_in_an_election_is_reverted():
     assert next_phase(Phase.SERVING, Event.REMOVED) is Phase.REMOVED
     assert next_phase(Phase.REMOVED, Event.VOTES) is Phase.SERVING
 
 
 @pytest.mark.parametrize("phase", Phase)
-def test_only_a_serving_node_that_knows_a_leader_can_answer(phase):
+def test_only_a_serving_node_that_knows_a_leader_is_healthy(phase):
     assert can_answer(phase, leader_known=True) is (phase is Phase.SERVING)
     assert not can_answer(phase, leader_known=False)
 
 
-def test_status_is_told_while_forming_joining_and_after_removal():
+def test_status_is_available_while_forming_joining_and_removed():
     telling = {phase for phase in Phase if has_status(phase)}
     assert telling == {Phase.FORMING, Phase.JOINING, Phase.SERVING, Phase.REMOVED}

@@ -1,4 +1,4 @@
-"""Who calls is known by the rules of now; a node that lags behind gives them time."""
+"""Callers are authenticated against the current rules. A lagging node catches up first."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from statehouse_server.core.system_records import Label, access
 from statehouse_server.core.system_records.access import Access, Grant, Quota, Role, Token, User
 from statehouse_server.rpc.auth import authentication as module
 from statehouse_server.rpc.auth import quotas
-from statehouse_server.rpc.auth.authentication import AccessController, Denials
+from statehouse_server.rpc.auth.authentication import AccessController
+from statehouse_server.rpc.auth.authorization import Denials
 from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.oracle.writing import add, mark, transaction, write
@@ -41,7 +42,7 @@ RULES = rules(1, ROOT, ADA)
 
 
 class Node:
-    """A node as far as a guard looks at it."""
+    """The part of a node that the access controller uses."""
 
     def __init__(self, rules=RULES, leads=True):
         self.rules, self.leading = rules, leads
@@ -69,7 +70,7 @@ class Node:
 
 
 class Leader:
-    """What a node hears from the leader; None: it does not answer."""
+    """The leader's last commit_ts. None means that it does not respond."""
 
     def __init__(self, last=1):
         self.last = last
@@ -107,12 +108,12 @@ def known_to(guard, token):
 
 
 def reason(call, *arguments):
-    with pytest.raises(RequestError) as refused:
+    with pytest.raises(RequestError) as error:
         call(*arguments)
-    return refused.value.reason
+    return error.value.reason
 
 
-def test_a_leader_that_may_not_know_the_last_rules_judges_nothing():
+def test_leader_that_is_not_ready_authorizes_nothing():
     node = Node()
     ada = caller(node, "a")
     ada.spend_commit(CommitRequest())
@@ -120,32 +121,32 @@ def test_a_leader_that_may_not_know_the_last_rules_judges_nothing():
     assert reason(ada.spend_commit, CommitRequest()) is Reason.NOT_LEADER
 
 
-def test_who_may_only_write_learns_no_number_by_adding_to_it():
+def test_increment_requires_read_permission():
     drop = Role("drop", (Grant(("write",), "default"),))
     eve = caller(Node(rules(1, drop, user("eve", "drop", "e"))), "e")
     eve.authorize(transaction(write("k"), sequence=1))
     assert reason(eve.authorize, transaction(add("k", 0), sequence=2)) is Reason.NOT_PERMITTED
 
 
-def test_a_merge_is_judged_in_a_moment_whatever_labels_its_source_has():
+def test_authorizing_a_merge_is_bounded_regardless_of_labels():
     seen, other = [], SimpleNamespace(name="merged/other", commit_ts=9)
     labels = (seen.append(other) or other for _ in range(100_000))
     node = Node(rules(1, Role("own", (Grant(("read", "write"), "default", "a"),)), ADA, EVE))
     view = SimpleNamespace(lineage=lambda *_: (), labels=lambda *_, **__: labels)
     node.applied = lambda: nullcontext(view)
     taken = [mark(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
-    made = transaction(*taken, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
-    assert reason(caller(node, "e").authorize, made) is Reason.NOT_PERMITTED
+    created = transaction(*taken, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
+    assert reason(caller(node, "e").authorize, created) is Reason.NOT_PERMITTED
     assert 0 < len(seen) < 2000
 
 
-def test_a_token_ends_by_the_clock():
+def test_token_expires():
     node = Node(rules(1, User("ada", (), (Token("t", digest_of("a").hex(), 10),))))
     assert caller(node, "a", now_us=9).user == "ada"
     assert reason(caller, node, "a", 10) is Reason.NOT_AUTHENTICATED
 
 
-def test_whoever_lost_his_token_sees_nothing_and_fails_nobody_who_is_served_with_him():
+def test_revoked_user_sees_nothing_and_does_not_fail_other_readers():
     node = Node()
     ada = caller(node, "a")
     assert ada.sees("default", "a")
@@ -153,7 +154,7 @@ def test_whoever_lost_his_token_sees_nothing_and_fails_nobody_who_is_served_with
     assert not ada.sees("default", "a")
 
 
-def test_nodes_know_each_other_until_the_admin_changes_tokens():
+def test_node_token_is_valid_until_the_admin_tokens_change():
     token = guard_of(Node()).node_token()
     assert caller(Node(), token).user == "node"
     assert not caller(Node(), token).sees("default", "a")
@@ -173,7 +174,7 @@ class Certified(Call):
 
 
 @pytest.mark.parametrize(("clients", "call"), [("tokens", Call), ("certificates", Certified)])
-def test_a_node_that_lags_behind_learns_of_a_new_user_before_it_answers(monkeypatch, clients, call):
+def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, clients, call):
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     node = Node(rules(1, ROOT), leads=False)
 
@@ -185,7 +186,7 @@ def test_a_node_that_lags_behind_learns_of_a_new_user_before_it_answers(monkeypa
     assert asyncio.run(scenario()) == "ada"
 
 
-def test_who_is_nobody_hears_it_only_from_a_node_that_knows(monkeypatch):
+def test_unknown_user_is_rejected_only_by_an_up_to_date_node(monkeypatch):
     behind = Node(leads=False)
 
     def answer(leader):
@@ -195,19 +196,19 @@ def test_who_is_nobody_hears_it_only_from_a_node_that_knows(monkeypatch):
     assert answer(Leader(last=1)) is Reason.NOT_AUTHENTICATED
     monkeypatch.setattr(module, "_CATCH_UP_S", 0.01)
     assert answer(Leader(last=2)) is answer(Leader(last=None)) is Reason.NOT_READY
-    # Nor does one where the first user is still to come.
+    # The same holds before the first user is created.
     assert reason(caller, Node(Access()), "a") is Reason.NOT_READY
 
 
-def test_strangers_who_come_together_cost_the_leader_two_questions(monkeypatch):
+def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch):
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     leader = Leader()
 
     async def scenario():
-        guard = guard_of(Node(leads=False), leader=leader)
-        calls = [guard.caller(Call(f"wrong {number}")) for number in range(100)]
+        controller = guard_of(Node(leads=False), leader=leader)
+        calls = [controller.caller(Call(f"wrong {number}")) for number in range(100)]
         refusals = await asyncio.gather(*calls, return_exceptions=True)
-        assert {refusal.reason for refusal in refusals} == {Reason.NOT_AUTHENTICATED}
+        assert {error.reason for error in refusals} == {Reason.NOT_AUTHENTICATED}
 
     asyncio.run(scenario())
     assert leader.questions <= 2
@@ -217,7 +218,7 @@ def judged(guard, token, request, path=LIST_RULES):
     guard.authorize(known_to(guard, token), path, request)
 
 
-def test_only_the_leader_denies_what_it_would_answer():
+def test_only_the_leader_denies_calls_that_it_would_serve():
     node = Node(leads=False)
 
     def denied(**fields):
@@ -225,7 +226,7 @@ def test_only_the_leader_denies_what_it_would_answer():
         return reason(judged, guard_of(node), "n", request)
 
     node.rules = rules(1, ROOT, ADA, User("new", (), (Token("n", digest_of("n").hex()),)))
-    # The right may have been given a moment ago.
+    # The permission may have just been granted.
     assert denied() is Reason.NOT_LEADER
     remove = "/statehouse.v2.ClusterService/RemoveMember"
     asked = guard_of(node), "n", RemoveMemberRequest(), remove
@@ -235,7 +236,7 @@ def test_only_the_leader_denies_what_it_would_answer():
     assert denied() is Reason.NOT_PERMITTED
 
 
-def test_a_node_that_hears_no_leader_ends_stale_reads_where_there_are_rules():
+def test_stale_reads_stop_without_a_leader_if_rules_exist():
     node = Node(leads=False)
     stale = ListRulesRequest(namespace="default", consistency=common_pb2.CONSISTENCY_STALE)
 
@@ -267,7 +268,7 @@ def test_denials_do_not_fill_the_log(caplog, monkeypatch):
     assert summary.fields == {"count": 80}
 
 
-def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_there_is_more(
+def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
     monkeypatch,
 ):
     now_s = [100.0]
@@ -278,45 +279,45 @@ def test_a_user_gets_as_much_as_the_lowest_quota_of_the_roles_and_hears_when_the
     )
     eve = replace(user("eve", "slow", "e"), roles=("slow", "slower", "writer"))
     node = Node(rules(1, *roles, ROOT, eve))
-    guard = guard_of(node)
+    controller = guard_of(node)
 
     def commit(size_bytes=1, user="e"):
-        # It is counted before anybody looks whether it is valid.
-        known_to(guard, user).spend_commit(CommitRequest(txn_id="x" * size_bytes))
+        # It is counted before it is validated.
+        known_to(controller, user).spend_commit(CommitRequest(txn_id="x" * size_bytes))
 
     commit()
     commit()
     with pytest.raises(
         RequestError, match=r"eve exceeded the quota commits_per_s = 2.* in 0.001 s"
-    ) as refused:
+    ) as error:
         commit()
-    assert refused.value.reason is Reason.OVERLOADED
-    assert refused.value.limit == LimitExceeded("commits_per_s", 2, 2)
-    now_s[0] += refused.value.retry_after_ms / 1000
+    assert error.value.reason is Reason.OVERLOADED
+    assert error.value.limit == LimitExceeded("commits_per_s", 2, 2)
+    now_s[0] += error.value.retry_after_ms / 1000
     # Any single transaction fits; what follows pays for it.
     commit(5000)
     now_s[0] += 1
-    with pytest.raises(RequestError, match=r"bytes_per_s = 1000") as refused:
+    with pytest.raises(RequestError, match=r"bytes_per_s = 1000") as error:
         commit()
-    now_s[0] += refused.value.retry_after_ms / 1000
+    now_s[0] += error.value.retry_after_ms / 1000
     commit()
-    known_to(guard, "e").spend_read()
+    known_to(controller, "e").spend_read()
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        known_to(guard, "e").spend_read()
-    # New rules give nothing back, and others are not concerned.
+        known_to(controller, "e").spend_read()
+    # New rules do not reset usage, and other users are unaffected.
     node.rules = rules(2, *roles, ROOT, ADA, eve)
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        known_to(guard, "e").spend_read()
+        known_to(controller, "e").spend_read()
     for _ in range(100):
         commit(10**6, "r")
     assert node.refused == ["commits_per_s", "bytes_per_s", "reads_per_s", "reads_per_s"]
 
 
-def test_who_follows_more_than_a_new_quota_allows_loses_only_the_surplus():
+def test_lowering_the_watcher_quota_closes_only_the_excess():
     eve = user("eve", "reader", "e")
     node = Node(rules(1, ROOT, eve))
-    guard = guard_of(node)
-    streams = [known_to(guard, "e") for _ in range(3)]
+    controller = guard_of(node)
+    streams = [known_to(controller, "e") for _ in range(3)]
     with ExitStack() as first, ExitStack() as others:
         first.enter_context(streams[0].following())
         for stream in streams[1:]:
@@ -328,6 +329,6 @@ def test_who_follows_more_than_a_new_quota_allows_loses_only_the_surplus():
         first.close()
         for stream in streams[1:]:
             stream.recheck()
-        with pytest.raises(RequestError, match="followers"), known_to(guard, "e").following():
+        with pytest.raises(RequestError, match="followers"), known_to(controller, "e").following():
             pytest.fail("one too many")
         assert [stream.recheck() for stream in streams[1:]] == [None, None]

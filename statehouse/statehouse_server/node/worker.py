@@ -1,0 +1,19 @@
+"""The interface between a node and its background workers."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from statehouse_server.core.model import Committed, Submission
+
+
+class WorkerHost(Protocol):
+    """The part of `Node` that the erasure, expiry and retention workers use."""
+
+    async def commit(self, submission: Submission) -> Committed: ...
+
+    def leads(self) -> bool: ...
+
+    def is_short_of_space(self) -> bool: ...
+
+    def fail(self, error: BaseException) -> None: ...
