@@ -184,7 +184,7 @@ def test_erasures_are_never_rolled_back(tmp_path):
     assert store.head.erased[0] == 3
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
-    with pytest.raises(StoreOpenError, match=r"after commit 2, .* commit 3 or a later"):
+    with pytest.raises(StoreOpenError, match=r"after commit 2 .* commit 3 or a later"):
         rewind(source, 2)
     rewind(source, 4)
 
