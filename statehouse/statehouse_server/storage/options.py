@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from rocksdict import (
@@ -94,7 +95,8 @@ def database(create: bool) -> Options:
 
 # One cache for all tables. RocksDB's default cache has many shards, and a block larger than a
 # shard, such as the filter of a large file, is read again for every get. This type has few shards.
-_cache = Cache.new_hyper_clock_cache(_CACHE_BYTES, 0)
+_new_block_cache = partial(Cache.new_hyper_clock_cache, _CACHE_BYTES, 0)
+_cache = _new_block_cache()
 # A few keys get most reads, and each takes a whole block of about thirty rows: cache rows too.
 _row_cache = Cache(_ROW_CACHE_BYTES)
 

@@ -104,7 +104,13 @@ def test_database_with_other_tables_is_rejected(tmp_path):
         Database(tmp_path / "db")
 
 
-def test_cache_holds_large_blocks(database):
+@pytest.fixture
+def empty_cache(monkeypatch):
+    """The block cache is shared by the whole process, so earlier tests may have filled it."""
+    monkeypatch.setattr(options, "_cache", options._new_block_cache())
+
+
+def test_cache_holds_large_blocks(empty_cache, database):
     """Every get consults the filter of a large file, so it must not be reread from disk."""
     database.write([(Table.EVENTS, b"k", os.urandom(4_000_000))], [])
     database._tables[Table.EVENTS].flush()
