@@ -70,7 +70,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         admin.auth.revoke_certificate(
             _x509.serial(secure.credentials("eve")["certificate"].encode())
         )
-        with pytest.raises(NotAuthenticatedError, match="banned"):
+        with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):
             eve.get("scout", "stolen")
 
         def disconnected():
@@ -116,7 +116,7 @@ def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch
                 eve.get("scout", "k")
             valid_from = datetime.now(UTC)
             admin.auth.revoke_certificates_before("user/ada", valid_from)
-            with pytest.raises(NotAuthenticatedError, match="banned"):
+            with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):
                 ada.get("scout", "k")
 
 
@@ -132,7 +132,7 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
             CertificateAuthority(secure.folder / "secure", later, 90).issue_user("carl")
             certificate = secure.credentials("carl")["certificate"].encode()
             admin.auth.revoke_certificates_before(*_x509.leaf_owner_and_not_before(certificate))
-            with pytest.raises(NotAuthenticatedError, match="banned"):
+            with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):
                 thief.get("scout", "stolen")
             with secure.client("carl") as carl:
                 assert carl.get("scout", "stolen") == 1

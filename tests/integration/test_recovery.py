@@ -126,7 +126,8 @@ def test_recovery_rejects_a_cluster_that_still_has_quorum(lost_cluster, tmp_path
     # Retry, because a slow node is reported only as possibly alive.
     eventually(
         lambda: (
-            "is not lost: n1, n2 answer" in recover("--from", cluster.node(3).data, *options).stderr
+            "is not lost: n1, n2 respond"
+            in recover("--from", cluster.node(3).data, *options).stderr
         )
     )
     assert not (tmp_path / "x").exists()

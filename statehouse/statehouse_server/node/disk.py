@@ -78,7 +78,7 @@ class NodeFiles:
             raise
 
     def close(self) -> None:
-        """Syncs and closes everything; open views become invalid."""
+        """Sync and close everything; open views become invalid."""
         self.store.close()
         self._release()
 

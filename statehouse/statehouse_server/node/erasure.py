@@ -79,7 +79,7 @@ class ErasureWorker:
         self._warn_at_s = 0.0
 
     async def propose_steps(self) -> None:
-        """Runs until cancelled."""
+        """Run until cancelled."""
         while True:
             if not self._must_step():
                 # Poll: waking on each commit would cost every node a thread switch per commit.
@@ -99,7 +99,7 @@ class ErasureWorker:
         return (self._store.head.erasures > 0 or needs_entry) and self._node.leads()
 
     async def clear_disk(self) -> None:
-        """Runs until cancelled."""
+        """Run until cancelled."""
         while True:
             pause_s = _PAUSE_S
             if self._unconfirmed or self._store.head.erased[0] > self._store.erased_through:
@@ -122,7 +122,7 @@ class ErasureWorker:
                 self._unconfirmed.popleft()
 
     def _compact(self) -> None:
-        """Compacts the ranges of the erasures that have completed since the last call."""
+        """Compact the ranges of the erasures that have completed since the last call."""
         # In this order: if a snapshot arrives in between, `mark_erased` rejects the old path.
         database = self._store.database_path
         after = self._unconfirmed[-1].commit_ts if self._unconfirmed else self._store.erased_through
@@ -147,7 +147,7 @@ class ErasureWorker:
         _log.info("Purging erased values from disk", commit_ts=commit_ts)
 
     def _erase_log(self, index: int) -> None:
-        """Starts to remove the journal through this entry, and the snapshots."""
+        """Start to remove the journal through this entry, and the snapshots."""
         while True:
             # The raft thread may be busy with its disk.
             with contextlib.suppress(TimeoutError):

@@ -102,7 +102,7 @@ class Node:
     # -- Lifecycle
 
     def start(self) -> None:
-        """Starts the raft thread; `status` shows the node's progress."""
+        """Start the raft thread; `status` shows the node's progress."""
         self._enter(Event.JOINS if self._settings.join else Event.FORMS)
         self._consensus.start()
         jobs = (

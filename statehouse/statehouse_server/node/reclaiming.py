@@ -52,7 +52,7 @@ class SpaceReclaimer:
         self._warn_at_s = 0.0
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Run until cancelled."""
         while True:
             await asyncio.sleep(_POLL_S)
             try:

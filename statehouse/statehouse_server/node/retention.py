@@ -64,7 +64,7 @@ class RetentionWorker:
         self._paused_until_s = 0.0
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Run until cancelled."""
         while True:
             if self._must_trim():
                 await self._step()

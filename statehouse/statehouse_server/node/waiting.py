@@ -32,7 +32,7 @@ class BarrierBatch:
         self._started_s = time.monotonic()
 
     def complete(self, outcome: Outcome) -> None:
-        """Resumes every reader, with the outcome's error if it has one."""
+        """Resume every reader, with the outcome's error if it has one."""
         if outcome.error is None:
             self._durations.observe(time.monotonic() - self._started_s)
         for reader in self.readers:
@@ -59,7 +59,7 @@ class Barriers:
         self._next: BarrierBatch | None = None
 
     async def wait(self) -> None:
-        """Returns after a barrier requested after this call; raises the error of consensus."""
+        """Return after a barrier requested after this call; raises the error of consensus."""
         if self._next is None:
             self._next = BarrierBatch(self._durations)
             self._loop.call_soon(self._send)
@@ -190,7 +190,7 @@ class Notifier:
         self._event = asyncio.Event()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Returns when `condition()` holds; checks now and after each notification.
+        """Return when `condition()` holds; checks now and after each notification.
 
         Raises what `condition` raises.
         """
@@ -205,7 +205,7 @@ class Notifier:
             self._waiters -= 1
 
     def notify(self) -> None:
-        """Makes all waiting coroutines check their conditions."""
+        """Make all waiting coroutines check their conditions."""
         if self._waiters and not self._is_scheduled:
             self._is_scheduled = True
             # A closed loop has no waiters left.
@@ -238,7 +238,7 @@ class NotifyingMachine:
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> Sequence[Sequence[object]]:
-        """Applies the entries, then notifies."""
+        """Apply the entries, then notify."""
         started_s = time.monotonic()
         results = self._machine.apply(entries, position, configuration)
         if entries:
@@ -247,7 +247,7 @@ class NotifyingMachine:
         return results
 
     def install(self, directory: Path) -> None:
-        """Installs the snapshot, then notifies."""
+        """Install the snapshot, then notify."""
         self._machine.install(directory)
         self._notifier.notify()
 
@@ -271,7 +271,7 @@ def start_work(
 
 
 async def call_in_thread(call: Callable[[], _T], name: str) -> _T:
-    """Runs `call` in a thread of its own and returns its result or raises its exception.
+    """Run `call` in a thread of its own, and return its result or raise its exception.
 
     Cancelling stops the wait, not the call.
     """

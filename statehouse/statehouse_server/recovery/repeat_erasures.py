@@ -36,7 +36,7 @@ class PastErasure(Struct, frozen=True):
 
 
 def read_list(path: Path) -> list[PastErasure]:
-    """Reads JSON documents, each an erasure or an array. Raises RecoveryError or OSError."""
+    """Read JSON documents, each an erasure or an array. Raises RecoveryError or OSError."""
     text = path.read_text("utf-8", errors="replace").strip()
     decode = json.JSONDecoder().raw_decode
     erasures: list[PastErasure] = []

@@ -49,7 +49,7 @@ class Backend(Protocol):
         """Propose a batch of commits. Errors may reach the callbacks before this returns."""
 
     async def commit(self, submission: Submission) -> Committed:
-        """Proposes a commit and returns its outcome; cancelling does not undo the proposal."""
+        """Propose a commit and return its outcome; cancelling does not undo the proposal."""
 
     def require_level(self, level: int) -> None:
         """Raise if the cluster has not reached this feature level."""
@@ -74,7 +74,7 @@ class Backend(Protocol):
         """
 
     async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
-        """Returns once a commit after `commit_ts` is applied.
+        """Return once a commit after `commit_ts` is applied.
 
         Fails if this node stops or, unless `stale`, loses leadership.
         """
@@ -113,7 +113,7 @@ class Backend(Protocol):
         """Add the node at this address, and yield its progress until it is a voter."""
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
-        """Removes a member; returns those that remain."""
+        """Remove a member; returns those that remain."""
 
     async def transfer(self, name: str) -> LeaderHint:
         """Transfer leadership to this member, or to the most up-to-date one if `name` is empty."""

@@ -85,7 +85,7 @@ class Channels:
         timeout_s: float,
         metadata: Metadata = None,
     ) -> Any:
-        """Sends a request and returns the response; `timeout_s` bounds the whole call.
+        """Send a request and return the response; `timeout_s` bounds the whole call.
 
         `metadata` carries the credentials of a forwarded call. None calls as this node.
         """
@@ -108,7 +108,7 @@ class Channels:
         silence_s: float,
         metadata: Metadata = None,
     ) -> AsyncGenerator[Any, None]:
-        """Yields the messages of a streamed response; `silence_s` bounds the wait for each."""
+        """Yield the messages of a streamed response; `silence_s` bounds the wait for each."""
         start = self._channel(address).unary_stream(
             method.path,
             request_serializer=method.request.SerializeToString,

@@ -104,7 +104,7 @@ class DivergenceCheck:
         self._differing: frozenset[str] = frozenset()
 
     async def run(self) -> None:
-        """Runs rounds until cancelled."""
+        """Run rounds until cancelled."""
         while True:
             conclusive = await self.round()
             await asyncio.sleep(self._interval_s if conclusive else min(self._interval_s, _RETRY_S))

@@ -274,7 +274,7 @@ def _time_left_s(context: Context) -> float:
 
 
 async def refuse(context: Context, failure: RequestError, prefix: str = "") -> NoReturn:
-    """Ends the call with the failure's code and details."""
+    """End the call with the failure's code and details."""
     await context.abort(
         status_codes.CODES[failure.reason],
         prefix + status_codes.text_of(failure),

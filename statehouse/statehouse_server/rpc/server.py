@@ -149,7 +149,7 @@ class RpcServer:
         self._controller: AccessController | None = None
 
     def bind(self, host: str, port: int) -> int:
-        """Binds the port, a free one for 0, and returns it; calls wait until `start`."""
+        """Bind the port, a free one for 0, and return it; calls wait until `start`."""
         _check_free(host, port)
         bracketed = f"[{host}]" if ":" in host else host
         try:
@@ -182,7 +182,7 @@ class RpcServer:
             None
         ),
     ) -> None:
-        """Starts all services on top of `backend`.
+        """Start all services on top of `backend`.
 
         Args:
             now_us: The clock for commit timestamps.
@@ -255,7 +255,7 @@ class RpcServer:
         self._tasks.append(asyncio.create_task(supervise(name, job)))
 
     async def refresh_health(self) -> None:
-        """Updates health at once, so that clients leave before the server stops."""
+        """Update health at once, so that clients leave before the server stops."""
         await self._health.refresh()
 
     async def stop(self, grace_s: float) -> None:
@@ -270,7 +270,7 @@ class RpcServer:
 
 
 def _check_free(host: str, port: int) -> None:
-    """Raises BindError if the port is taken: gRPC only logs the reason."""
+    """Raise BindError if the port is taken: gRPC only logs the reason."""
     try:
         info = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:

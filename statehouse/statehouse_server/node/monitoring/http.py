@@ -81,7 +81,7 @@ class HttpServer:
         await self._server.start_serving()
 
     def stop(self) -> None:
-        """Closes the port and every connection."""
+        """Close the port and every connection."""
         self._server.close()
         while self._writers:
             self._end_oldest()

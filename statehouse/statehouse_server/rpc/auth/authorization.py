@@ -57,7 +57,7 @@ class Caller:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Counts an open watch stream; raises RequestError if it exceeds the quota."""
+        """Count an open watch stream; raises RequestError if it exceeds the quota."""
         yield
 
     def require(self, needs: Iterable[Need]) -> None:

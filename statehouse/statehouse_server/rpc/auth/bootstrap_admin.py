@@ -44,7 +44,7 @@ class BootstrapAdmin:
         self._last_error = ""
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Run until cancelled."""
         while True:
             try:
                 await self.look()

@@ -47,12 +47,12 @@ def reveals_agent(request: Any) -> bool:
 
 
 def _agent_or_all(request: Any) -> Iterable[Need]:
-    """Reads one agent, or all of the namespace."""
+    """Read one agent, or all of the namespace."""
     return (Need(READ, request.namespace, request.agent_id, bool(request.agent_id)),)
 
 
 def _agent_prefix(request: Any) -> Iterable[Need]:
-    """Reads all agents with the prefix."""
+    """Read all agents with the prefix."""
     return (Need(READ, request.namespace, request.prefix, False),)
 
 

@@ -36,7 +36,7 @@ class Replies:
         return bool(self._committed or self._encoded)
 
     def add(self, response: bytes) -> None:
-        """Adds an encoded ExchangeResponse with one reply."""
+        """Add an encoded ExchangeResponse with one reply."""
         if not self._is_closed:
             self._encoded.append(response)
             self._hold(len(response))

@@ -87,7 +87,7 @@ class Inbox:
         self._taken[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
     def sweep(self) -> None:
-        """Disconnects the clients with the most unread bytes while all together have too many."""
+        """Disconnect the clients with the most unread bytes while all together have too many."""
         memory_bytes, now_s = process.memory_bytes(), time.monotonic()
         if memory_bytes < self._check_at_bytes and now_s < self._check_at_s:
             return

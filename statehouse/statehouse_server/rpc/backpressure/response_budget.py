@@ -51,7 +51,7 @@ class Outbox:
         message: bytes,
         deadline: asyncio.Timeout,
     ) -> None:
-        """Sends a message; `deadline` is the timeout around the call, which `sweep` may end."""
+        """Send a message; `deadline` is the timeout around the call, which `sweep` may end."""
         self._writes[deadline] = _Write(context, len(message), time.monotonic())
         self.unsent_bytes += len(message)
         try:
@@ -61,20 +61,20 @@ class Outbox:
             del self._writes[deadline]
 
     async def room(self) -> None:
-        """Returns when there is memory for one more response, up to 4 MiB."""
+        """Return when there is memory for one more response, up to 4 MiB."""
         while self.unsent_bytes > limits.UNSENT_BYTES_MAX:
             self._disconnect_largest()
             await asyncio.sleep(_POLL_S)
 
     def sweep(self) -> None:
-        """Ends the calls of clients that accept nothing any more."""
+        """End the calls of clients that accept nothing any more."""
         give_up_s = time.monotonic() - _GIVE_UP_S
         for deadline, write in self._writes.items():
             if write.began_s <= give_up_s and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time())
 
     def _disconnect_largest(self) -> None:
-        """Disconnects the client that leaves the most unread."""
+        """Disconnect the client that leaves the most unread."""
         now_s = time.monotonic()
         if now_s < self._check_again_at_s:
             return

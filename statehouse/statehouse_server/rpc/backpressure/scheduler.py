@@ -61,7 +61,7 @@ class Pacer:
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:
-        """Counts encoded messages that wait to be sent."""
+        """Count encoded messages that wait to be sent."""
         self._outbox.unsent_bytes += size_bytes
         try:
             yield
@@ -73,7 +73,7 @@ class Pacer:
         return next(self._numbers)
 
     async def take(self, number: int) -> bool:
-        """Waits for a turn up to QUIET_S; returns whether it came. `give` ends it."""
+        """Wait for a turn up to QUIET_S; returns whether it came. `give` ends it."""
         if self._is_working:
             future = asyncio.get_running_loop().create_future()
             # A read that waits again keeps its position, so the second number breaks ties.
@@ -140,7 +140,7 @@ class LongRead:
         """On the clock `pacer.now_s`; pause soon after it."""
 
     async def resume(self) -> bool:
-        """Waits for the next turn.
+        """Wait for the next turn.
 
         Returns False if it has not come within QUIET_S: send the client a message and call again.
         """
@@ -160,7 +160,7 @@ class LongRead:
         return self._pacer.now_s() < self.pause_at_s
 
     def pause(self) -> None:
-        """Ends the turn, if it has one; call it before every await and every yield."""
+        """End the turn, if it has one; call it before every await and every yield."""
         if self._began_s is None:
             return
         worked_s = self._pacer.processor_s() - self._began_s

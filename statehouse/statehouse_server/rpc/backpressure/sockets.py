@@ -36,7 +36,7 @@ def received_bytes(port: int) -> dict[str, int]:
 
 
 def disconnect(port: int, client: str) -> None:
-    """Ends the connection of a client of `port`, and so all of its calls."""
+    """End the connection of a client of `port`, and so all of its calls."""
     for name, connection in _connections(port, _open_files()):
         if name == client:
             _end(connection)

@@ -24,7 +24,7 @@ async def messages(
     size: Callable[[Row], int],
     build: Callable[[list[Row]], Message],
 ) -> AsyncGenerator[bytes, None]:
-    """Yields encoded messages, at least one; `build` makes one from a list of rows.
+    """Yield encoded messages, at least one; `build` makes one from a list of rows.
 
     size: a row's variable bytes. A message ends with the row that reaches CHUNK_BYTES_MAX or
     CHUNK_ROWS_MAX, so it exceeds them by one row at most. While `rows` yields only None, or the

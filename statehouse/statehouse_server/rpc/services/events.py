@@ -48,7 +48,7 @@ class EventScope:
     def events(
         self, view: StateView, start: int, end: int, batch_size: int, *, newest_first: bool = False
     ) -> Iterator[Event | None]:
-        """The events from start to end, inclusive, read `at_once` at a time."""
+        """The events from start to end, inclusive, read `batch_size` at a time."""
         if self.proof_only:
             return view.links(start, end)
         events = view.events(
@@ -90,7 +90,7 @@ class EventReader:
     async def batch(
         self, view: StateView, start: int, end: int, batch_size: int
     ) -> AsyncGenerator[bytes, None]:
-        """Yields encoded ReplayResponses with up to `at_once` events, then sets `through`.
+        """Yield encoded ReplayResponses with up to `batch_size` events, then set `through`.
 
         It reads the batch first and keeps no iterator while it sends. If it has to wait for its
         turn, it yields responses without events.
@@ -134,7 +134,7 @@ class _Batch:
         self._total_bytes = 0
 
     def add(self, event: Event) -> bool:
-        """Adds an event; returns whether the batch is full."""
+        """Add an event; returns whether the batch is full."""
         field = event_field(event)
         self._fields.append(field)
         self._field_bytes += len(field)

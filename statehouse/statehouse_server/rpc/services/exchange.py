@@ -88,7 +88,7 @@ class Exchange:
         return grpc.stream_stream_rpc_method_handler(counted(counts, self._serve))
 
     def end(self) -> None:
-        """Accepts no further calls; each stream ends after its last reply."""
+        """Accept no further calls; each stream ends after its last reply."""
         self._ending = True
         for stream in self._streams:
             stream.end()
@@ -141,7 +141,7 @@ class _Stream:
         self._read_tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self) -> None:
-        """Serves calls until the client sends no more or `end` is called."""
+        """Serve calls until the client sends no more or `end` is called."""
         deadline = asyncio.timeout(None)
         try:
             async with deadline:
@@ -160,7 +160,7 @@ class _Stream:
             await refuse(self._context, self._failure)
 
     def end(self) -> None:
-        """Accepts no further calls."""
+        """Accept no further calls."""
         self._reading.cancel()
 
     # -- Calls in
@@ -242,7 +242,7 @@ class _Stream:
         return is_late
 
     def _start_reads(self, reads: Sequence[_Read]) -> None:
-        """Starts reads that may share a view."""
+        """Start reads that may share a view."""
         task = asyncio.create_task(self._run_reads(reads))
         self._read_tasks.add(task)
         task.add_done_callback(self._read_tasks.discard)
@@ -356,7 +356,7 @@ def _id_of(call: bytes) -> int:
 
 
 def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: float) -> _Read:
-    """Validates a read."""
+    """Validate a read."""
     if kind == "get":
         point_reads.check_get(call.get)
         return _Read(call_id, kind, call.get, started_s)

@@ -98,7 +98,7 @@ class Reads:
         return await self.backend.view(stale=stale, through_us=time_us)
 
     async def _wait_until_applied(self, commit_ts: int) -> None:
-        """Waits until this node has applied `commit_ts`; fails with NOT_READY after 500 ms."""
+        """Wait until this node has applied `commit_ts`; fails with NOT_READY after 500 ms."""
         with await self.backend.view(stale=True) as view:
             applied = view.commit_ts
         if applied >= commit_ts:

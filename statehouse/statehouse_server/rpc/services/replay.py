@@ -37,7 +37,7 @@ class Replays:
     async def replay(
         self, request: state_pb2.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
-        """Yields encoded ReplayResponses; the last one of a range names its end."""
+        """Yield encoded ReplayResponses; the last one of a range names its end."""
         scope, stale = _scope_of(request), is_stale(request.consistency)
         if request.with_reads and caller.is_restricted:
             # Even if the caller may read everything now: that may change while it follows.
@@ -111,7 +111,7 @@ class Replays:
     async def _start_of_last(
         self, scope: EventScope, view: StateView, start: int, end: int, count: int
     ) -> AsyncGenerator[int | None, None]:
-        """Yields where the last `count` events of the range start, if it has that many.
+        """Yield where the last `count` events of the range start, if it has that many.
 
         Yields None every half second before that.
         """

@@ -206,7 +206,7 @@ class WatchHub:
         return {(operation.namespace, operation.agent_id) for operation in operations}
 
     async def _read_feed(self, feed: _Feed, view: StateView) -> None:
-        """Reads new events up to the memory that a feed may take."""
+        """Read new events up to the memory that a feed may take."""
         feed.drop_sent(self._pacer.now_s())
         if feed.size_bytes >= _FEED_BYTES_MAX:
             return
@@ -293,7 +293,7 @@ class _Watcher:
         return 0 if is_behind else len(self.feed.message_after(self.through)[0])
 
     def fail(self, error: Exception) -> None:
-        """Ends the stream with an error, now or after its current message."""
+        """End the stream with an error, now or after its current message."""
         self.failure = error
         if self.turn is not None and not self.turn.done():
             self.turn.set_exception(error)
@@ -328,7 +328,7 @@ class _Feed:
         return any(namespace == self.scope.namespace for namespace, _ in agents)
 
     def add(self, commit_ts: int, field: bytes) -> None:
-        """Appends an event, encoded as a field of a ReplayResponse."""
+        """Append an event, encoded as a field of a ReplayResponse."""
         self._numbers.append(commit_ts)
         self._fields.append(field)
         self.size_bytes += len(field)
@@ -336,7 +336,7 @@ class _Feed:
         self._messages.clear()
 
     def advance(self, through: int) -> None:
-        """Notes that there are no further events up to `through`."""
+        """Record that there are no further events up to `through`."""
         if through > self.through:
             self.through = through
             self._messages.clear()

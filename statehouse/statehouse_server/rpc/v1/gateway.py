@@ -66,7 +66,7 @@ class V1Gateway:
         self._converting_bytes = 0
 
     def sweep(self) -> None:
-        """Drops expired transactions."""
+        """Drop expired transactions."""
         self._staging.sweep(self._monotonic_s())
 
     async def health(self, request: v1.HealthRequest) -> v1.HealthResponse:

@@ -238,7 +238,7 @@ class _Retries:
         self._unknown = False
 
     async def after(self, failure: RequestError) -> None:
-        """Returns when the next attempt may start; raises the final failure if there is none."""
+        """Return when the next attempt may start; raises the final failure if there is none."""
         self._unknown = self._unknown or failure.reason in _AMBIGUOUS
         pause_s = _PAUSES_S[min(self._attempts, len(_PAUSES_S) - 1)]
         if failure.reason not in _RETRYABLE or self._clock() + pause_s >= self._give_up_at_s:
@@ -261,7 +261,7 @@ class _Retries:
 
 
 async def with_retries(attempt: Callable[[], Awaitable[Any]], *, commits: bool = False) -> Any:
-    """Repeats `attempt` until it succeeds or its failure is final."""
+    """Repeat `attempt` until it succeeds or its failure is final."""
     retries = _Retries(commits=commits)
     while True:
         try:

@@ -100,7 +100,7 @@ class Staging:
         return self._bytes
 
     def begin(self, timeout_ms: int, now_s: float, connection: str = "") -> str:
-        """Starts a transaction that expires after `timeout_ms`; returns its id."""
+        """Start a transaction that expires after `timeout_ms`; returns its id."""
         if timeout_ms > limits.STAGED_TIME_MS_MAX:
             raise _too_large("staged_time_ms_max", limits.STAGED_TIME_MS_MAX, timeout_ms)
         share = self._shares.get(connection) or _Share()
@@ -136,7 +136,7 @@ class Staging:
         return staged
 
     def stage(self, txn_id: str, operation: Operation, now_s: float) -> None:
-        """Adds a validated operation."""
+        """Add a validated operation."""
         staged = self.find(txn_id, now_s)
         if staged.op_id is not None:
             raise RequestError(
@@ -170,7 +170,7 @@ class Staging:
         )
 
     def committed(self, staged: Staged, commit_ts: int) -> None:
-        """Ends a transaction and remembers its commit_ts for a while."""
+        """End a transaction and remember its commit_ts for a while."""
         self._end(staged, commit_ts)
 
     def commit_ts_of(self, txn_id: str) -> int | None:
@@ -178,7 +178,7 @@ class Staging:
         return self._ended.get(txn_id)
 
     def abort(self, txn_id: str) -> None:
-        """Drops an open transaction; ignores unknown and finished ones."""
+        """Drop an open transaction; ignores unknown and finished ones."""
         staged = self._open.get(txn_id)
         if staged is None:
             return
@@ -191,7 +191,7 @@ class Staging:
         self._remove(staged)
 
     def sweep(self, now_s: float) -> None:
-        """Drops expired transactions; one being committed has a minute more."""
+        """Drop expired transactions; one being committed has a minute more."""
         expired = [staged for staged in self._open.values() if now_s >= _swept_at_s(staged)]
         for staged in expired:
             self._end(staged, None)

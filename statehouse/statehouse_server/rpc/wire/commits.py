@@ -181,7 +181,7 @@ def committed_to_wire(committed: Committed) -> state_pb2.CommitResponse:
 
 
 def fill_committed(response: state_pb2.CommitResponse, committed: Committed) -> None:
-    """Fills an empty response in place, which saves a copy."""
+    """Fill an empty response in place, which saves a copy."""
     response.commit_ts = committed.commit_ts
     response.committed_at_us = committed.committed_at_us
     response.versions.extend(committed.versions)

@@ -31,12 +31,12 @@ _VALUE_TAGS = {Kind.JSON.value: b"\x0a", Kind.BYTES.value: b"\x12"}
 
 
 def replay_response(events: Sequence[bytes], served_at: int) -> bytes:
-    """Encodes a statehouse.v2.ReplayResponse from fields made by `event_field`."""
+    """Encode a statehouse.v2.ReplayResponse from fields made by `event_field`."""
     return b"".join((*events, b"\x10", varint(served_at)))
 
 
 def event_field(event: Event) -> bytes:
-    """Encodes an event as a field of a ReplayResponse."""
+    """Encode an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values
     is_rare = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
     if is_rare or event.erases_through or event.context is not None:
@@ -71,7 +71,7 @@ def _sized(tag: bytes, field: bytes) -> bytes:
 
 
 def _cached_varint(number: int) -> bytes:
-    """Encodes as `varint`, faster for numbers that grow slowly from event to event."""
+    """Encode as `varint`, faster for numbers that grow slowly from event to event."""
     if number < len(_LOW_BYTES):
         return varint(number)
     return _LOW_BYTES[number & 0x3FFF] + _high_bytes(number >> 14)
@@ -84,7 +84,7 @@ _timestamp = lru_cache(maxsize=16)(varint)
 
 
 def _operation(row: EventOperationRow, value: bytes) -> bytes:
-    """Encodes an operation as a field of an event."""
+    """Encode an operation as a field of an event."""
     names = _names(row.namespace, row.agent_id, row.key)
     if not names or value is ERASED or value is TRIMMED_VALUE:
         message = state_pb2.EventOperation()
@@ -111,7 +111,7 @@ def _names(namespace: str, agent_id: str, key: str) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _value_tags(kind: int, size_bytes: int) -> bytes:
-    """Encodes the tags and lengths before a value of this size."""
+    """Encode the tags and lengths before a value of this size."""
     size = varint(size_bytes)
     whole = varint(1 + len(size) + size_bytes)
     return b"".join((b"\x2a", whole, _VALUE_TAGS[kind], size))
@@ -119,6 +119,6 @@ def _value_tags(kind: int, size_bytes: int) -> bytes:
 
 @lru_cache(maxsize=64)
 def _metadata(metadata: Metadata) -> bytes:
-    """Encodes metadata; most transactions of an agent share theirs."""
+    """Encode metadata; most transactions of an agent share theirs."""
     message = state.metadata_to_wire(metadata)
     return b"" if message is None else message.SerializeToString()

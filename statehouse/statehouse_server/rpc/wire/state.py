@@ -35,7 +35,7 @@ def record_to_wire(key: str, record: Record | None) -> state_pb2.Record:
 
 
 def fill_record(message: state_pb2.Record, key: str, record: Record | None) -> None:
-    """Fills an empty message in place, which saves a copy.
+    """Fill an empty message in place, which saves a copy.
 
     A key that was never written (None) has version 0; a tombstone has a version and no value.
     """
@@ -69,7 +69,7 @@ def range_to_wire(key_range: KeyRange) -> state_pb2.KeyRange:
 
 
 def fill_event(message: state_pb2.Event, event: Event) -> None:
-    """Fills an empty message in place, at a third of the cost of creating and copying one."""
+    """Fill an empty message in place, at a third of the cost of creating and copying one."""
     message.commit_ts = event.commit_ts
     message.committed_at_us = event.committed_at_us
     message.txn_id = event.txn_id
@@ -153,7 +153,7 @@ def metadata_bytes(metadata: Metadata) -> int:
 
 
 def fill_metadata(message: state_pb2.Metadata, metadata: Metadata) -> None:
-    """Fills an empty message; skips empty fields."""
+    """Fill an empty message; skips empty fields."""
     if metadata.actor:
         message.actor = metadata.actor
     if metadata.reason:

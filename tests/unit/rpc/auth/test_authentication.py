@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
 
@@ -258,7 +259,7 @@ def test_stale_reads_stop_without_a_leader_if_rules_exist():
 
 def test_denials_do_not_fill_the_log(caplog, monkeypatch):
     seconds = iter([1] * 100 + [2])
-    monkeypatch.setattr(module.time, "monotonic", lambda: next(seconds))
+    monkeypatch.setattr(time, "monotonic", lambda: next(seconds))
     denials = Denials()
     with caplog.at_level("WARNING", logger="statehouse.access"):
         for _ in range(101):
