@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -89,10 +90,11 @@ def test_trimming_is_throttled_to_an_eighth_under_write_load():
 async def _trim_beside_commits():
     loop, began_s = asyncio.get_running_loop(), []
     store = SimpleNamespace(head=SimpleNamespace(commit_ts=0), trimming_s=0.01)
+    store.view = lambda: nullcontext(SimpleNamespace(sweep=Sweep()))
 
     async def commit(_submission):
         began_s.append(loop.time())
-        store.head.commit_ts += 1  # Somebody else's.
+        store.head.commit_ts += 1  # Another client's commit.
 
     trimming = retention.RetentionWorker(SimpleNamespace(commit=commit), store, None)
     for _ in range(4):
