@@ -70,20 +70,20 @@ def _run(arguments: argparse.Namespace) -> int:
                 break
     summary = summarize(reports)
     print(summary.line(time.monotonic() - started))
-    print(f"reached: {summary.reached()}")
+    print(f"coverage: {summary.reached()}")
     if arguments.verbose:
-        for what, count in sorted(summary.counts.items()):
-            print(f"{count:>9} {what}")
+        for name, count in sorted(summary.counts.items()):
+            print(f"{count:>9} {name}")
     failed = reports[-1]
     if failed.violation:
         print(f"seed {failed.seed}: {failed.violation}")
         print(failed.details, end="")
-        print(f"again: {_command(failed.seed, arguments)}")
+        print(f"reproduce: {_command(failed.seed, arguments)}")
         return 1
     # The coverage minimums apply neither to deliberately shortened runs nor to mutants.
     missing = [] if arguments.seconds or arguments.mutant else summary.coverage_gaps()
-    for what in missing:
-        print(f"too little: {what}")
+    for gap in missing:
+        print(f"insufficient coverage: {gap}")
     return 1 if missing else 0
 
 

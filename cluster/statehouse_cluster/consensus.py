@@ -92,7 +92,7 @@ class Consensus:
     # -- Called from any thread
 
     def start(self) -> None:
-        """Start the raft thread and return at once. `status` shows its progress."""
+        """Start the raft thread and return immediately. `status` shows its progress."""
         self._thread.start()
 
     def status(self) -> Status:

@@ -53,7 +53,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
             exp_annotations: {summary: "No quorum has confirmed the history of n1 for ten minutes: run statehousectl verify."}
-  - name: nobody leads
+  - name: no leader
     interval: 15s
     input_series:
       - {series: 'statehouse_has_leader{job="a",instance="n1"}', values: '1x4 0x20'}

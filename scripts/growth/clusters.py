@@ -52,7 +52,7 @@ def populated(
         grow(cluster.node(1), events, value_bytes=value_bytes, **options)
         marker.write_text(json.dumps({"events": events}))
     elif json.loads(marker.read_text())["events"] != events:
-        raise ValueError(f"{directory} holds a store of another size; choose another folder")
+        raise ValueError(f"{directory} holds a store of another size; choose another directory")
     return cluster
 
 

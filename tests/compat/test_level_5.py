@@ -21,7 +21,7 @@ EXPECTED["answers"]["support-copy"]["events"] += EXPECTED["answers"]["support"][
 
 
 @pytest.mark.parametrize("source", ["data directory", "backup"])
-def test_old_data_gives_the_same_answers_and_accepts_writes(source, tmp_path):
+def test_old_data_gives_the_same_results_and_accepts_writes(source, tmp_path):
     with ShiftedNode(tmp_path) as node:
         unpack(tmp_path)
         if source == "backup":

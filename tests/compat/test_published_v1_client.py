@@ -28,21 +28,21 @@ DRIVE_TIMEOUT_S = 240
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
-def install(folder: Path) -> Path:
+def install(directory: Path) -> Path:
     """The interpreter of an environment with the client; created once and shared by all runs."""
-    python = folder / "venv" / "bin" / "python"
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("w") as lock:
+    python = directory / "venv" / "bin" / "python"
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (folder / "ready").exists():
+        if not (directory / "ready").exists():
             for command in (
-                [sys.executable, "-m", "venv", "--clear", str(folder / "venv")],
+                [sys.executable, "-m", "venv", "--clear", str(directory / "venv")],
                 [str(python), "-m", "pip", "install", "--quiet", CLIENT],
             ):
                 subprocess.run(
                     command, check=True, timeout=INSTALL_TIMEOUT_S, capture_output=True, text=True
                 )
-            (folder / "ready").touch()
+            (directory / "ready").touch()
     return python
 
 
@@ -53,10 +53,10 @@ def v1_python() -> Path:
     try:
         return install(Path(tempfile.gettempdir()) / name)
     except (OSError, subprocess.SubprocessError) as error:
-        why = f"{CLIENT} could not be installed: {error} {getattr(error, 'stderr', '') or ''}"
+        reason = f"{CLIENT} could not be installed: {error} {getattr(error, 'stderr', '') or ''}"
         if os.environ.get("CI"):
-            pytest.fail(why)
-        pytest.skip(why)
+            pytest.fail(reason)
+        pytest.skip(reason)
 
 
 @pytest.fixture(scope="session")
@@ -95,7 +95,7 @@ def test_the_published_client(outcomes, role, name):
 
 
 def test_integers_written_by_v1_client_are_integers_in_our_client(cluster, outcomes):
-    agent = f"v1-leader-{os.getpid()}-what_was_written_is_read"
+    agent = f"v1-leader-{os.getpid()}-written_value_is_read_back"
     with Statehouse(url=cluster.endpoints) as client:
         value = client.get_state(agent, "k").value
     assert type(value["n"]) is int

@@ -44,7 +44,7 @@ class Driven:
         self.other = Statehouse(url=other_address)
 
     def put(self, **values):
-        """Writes each value in a transaction of its own; returns their commit_ts."""
+        """Writes each value in a separate transaction; returns their commit_ts."""
         timestamps = []
         for key, value in values.items():
             tx = self.client.begin_transaction()
@@ -100,7 +100,7 @@ def raised(kind, call, *words):
 
 
 @check
-def health_says_ok(node):
+def health_returns_ok(node):
     assert node.client.health() == "ok"
 
 
@@ -119,7 +119,7 @@ def commit_returns_its_commit_ts(node):
 
 
 @check
-def what_was_written_is_read(node):
+def written_value_is_read_back(node):
     (commit_ts,) = node.put(k={"text": "Grüße", "n": 7, "yes": True, "nothing": None})
     found = node.client.get_state(agent_id=node.agent, key="k")
     assert found.value == {"text": "Grüße", "n": 7, "yes": True, "nothing": None}
@@ -152,7 +152,7 @@ def a_write_replaces_and_does_not_merge(node):
 
 
 @check
-def a_commit_is_seen_through_every_node_at_once(node):
+def a_commit_is_immediately_visible_on_every_node(node):
     for number in range(1, 6):
         (commit_ts,) = node.put(k={"n": number})
         found = node.other.get_state(node.agent, "k")
@@ -160,7 +160,7 @@ def a_commit_is_seen_through_every_node_at_once(node):
 
 
 @check
-def what_was_never_written_does_not_exist(node):
+def unwritten_key_does_not_exist(node):
     found = node.client.get_state(node.agent, "missing")
     assert (found.value, found.version, found.commit_ts, found.exists) == (None, 0, 0, False)
 
@@ -187,10 +187,10 @@ def every_version_can_be_read(node):
     first, second = node.put(k={"n": 1})[0], node.put(k={"n": 2})[0]
     deleted = node.delete("k")
     found = [node.client.get_state_at_version(node.agent, "k", v) for v in (1, 2, 3, 4)]
-    assert [one.value for one in found] == [{"n": 1}, {"n": 2}, None, None]
-    assert [one.version for one in found] == [1, 2, 3, 0]
-    assert [one.commit_ts for one in found] == [first, second, deleted, 0]
-    assert [one.exists for one in found] == [True, True, False, False]
+    assert [state.value for state in found] == [{"n": 1}, {"n": 2}, None, None]
+    assert [state.version for state in found] == [1, 2, 3, 0]
+    assert [state.commit_ts for state in found] == [first, second, deleted, 0]
+    assert [state.exists for state in found] == [True, True, False, False]
 
 
 @check
@@ -220,14 +220,14 @@ def an_agent_without_keys_has_an_empty_list(node):
 
 
 @check
-def a_scan_gives_the_records_below_a_prefix(node):
+def a_scan_returns_the_records_with_a_prefix(node):
     timestamps = node.put(**{"m:2": {"n": 2}, "m:1": {"n": 1}, "n:1": {"n": 9}, "m:3": {"n": 3}})
     node.delete("m:3")
     found = node.client.scan_prefix(node.agent, "m:")
-    assert [one.value for one in found] == [{"n": 1}, {"n": 2}]
-    assert [one.version for one in found] == [1, 1]
-    assert [one.commit_ts for one in found] == [timestamps[1], timestamps[0]]
-    assert all(one.exists for one in found)
+    assert [state.value for state in found] == [{"n": 1}, {"n": 2}]
+    assert [state.version for state in found] == [1, 1]
+    assert [state.commit_ts for state in found] == [timestamps[1], timestamps[0]]
+    assert all(state.exists for state in found)
     assert len(node.client.scan_prefix(node.agent, "")) == 3
 
 
@@ -423,7 +423,7 @@ def the_client_closes_and_works_as_a_context_manager(node):
 
 
 @check
-def cli_health_is_fine(node):
+def cli_health_succeeds(node):
     assert "healthy" in node.command("health").lower()
 
 
@@ -497,8 +497,8 @@ def cli_dump_writes_the_state(node):
         "b": {"value": {"n": 2}, "version": 1, "commit_ts": timestamps[1]},
     }
     assert json.loads(node.command("dump", node.agent)) == expected
-    with tempfile.TemporaryDirectory() as folder:
-        target = Path(folder) / "dump.json"
+    with tempfile.TemporaryDirectory() as directory:
+        target = Path(directory) / "dump.json"
         node.command("dump", node.agent, "-o", str(target))
         assert json.loads(target.read_text()) == expected
     assert "a" in node.command("dump", node.agent, "--format", "text")

@@ -86,7 +86,7 @@ class ToyState:
             timestamps = [event.committed_at_us for event in self.events]
             return sum(timestamp <= request.at.time_us for timestamp in timestamps)
         if request.at.commit_ts > self.commit_ts:
-            raise Rejection(common.REASON_FUTURE_POINT, "that lies in the future")
+            raise Rejection(common.REASON_FUTURE_POINT, "that point is in the future")
         return request.at.commit_ts
 
     def events_in(self, namespace, agent_id, start, end):
@@ -107,7 +107,7 @@ class ToyState:
 
     def _check_op_id(self, op_id):
         if op_id.client_id in self.expired_clients:
-            raise Rejection(common.REASON_OP_ID_EXPIRED, "this client is forgotten")
+            raise Rejection(common.REASON_OP_ID_EXPIRED, "the session has expired")
         floor = max(self.acknowledged.get(op_id.client_id, 0), op_id.acknowledged_through)
         self.acknowledged[op_id.client_id] = floor
         if op_id.sequence <= floor:

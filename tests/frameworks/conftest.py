@@ -51,7 +51,7 @@ def cluster():
 
 
 @pytest.fixture
-def said():
+def expected_replies():
     """The expected result of each quickstart, by framework."""
     # Deferred, because it imports all frameworks.
     from tests.frameworks.quickstarts import ANSWERS, QUICKSTARTS

@@ -75,11 +75,11 @@ def check_that_threads_go_on(source, official):
         expected = list(theirs.get_state_history(thread(name)))
         assert len(expected) >= 3
         assert list(ours.get_state_history(thread(name))) == expected
-    said = [
+    contents = [
         [message.content for message in app.invoke(Command(resume="go"), thread("b/ü"))["messages"]]
         for app in (theirs, ours)
     ]
-    assert said[0] == said[1] == ["Where is water?", "plan 1", "north", "south", "go"]
+    assert contents[0] == contents[1] == ["Where is water?", "plan 1", "north", "south", "go"]
 
 
 def test_langgraph_threads_resume(statehouse, tmp_path):

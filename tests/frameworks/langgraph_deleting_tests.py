@@ -185,7 +185,7 @@ def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing):
 
 
 @pytest.mark.parametrize("middle", ["t", "middle"])
-def test_pruning_spares_a_copy_whose_source_was_deleted(saver, erasing, middle):
+def test_pruning_preserves_a_copy_whose_source_was_deleted(saver, erasing, middle):
     app = two_steps(saver)
     app.invoke({"log": []}, THREAD)
     if middle != "t":
@@ -259,7 +259,7 @@ def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
 
         def begin(*names, **metadata):
             nonlocal commits, config
-            if commits == position:  # noqa: B023  # it ends before the next round
+            if commits == position:  # noqa: B023  # called only in this iteration
                 config = put_draft(saver, config, "public")
                 assert saver.get_tuple(thread).config == config  # noqa: B023  # as above
             commits += 1

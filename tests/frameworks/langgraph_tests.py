@@ -135,21 +135,21 @@ def with_deltas(saver):
 def test_pruning_keeps_delta_channel_dependencies(saver):
     app = with_deltas(saver)
     for number in range(7):
-        said = app.invoke({"log": [number]}, THREAD)["log"]
+        log = app.invoke({"log": [number]}, THREAD)["log"]
         saver.prune(["t"])
-        assert app.get_state(THREAD).values["log"] == said
-    assert said[::2] == list(range(7))
+        assert app.get_state(THREAD).values["log"] == log
+    assert log[::2] == list(range(7))
     assert len(list(app.get_state_history(THREAD))) < 12
 
 
 def test_deleting_a_run_keeps_dependencies_of_later_runs(saver):
     app = with_deltas(saver)
     for run_id in ("a", "b", "c"):
-        said = app.invoke({"log": [run_id]}, THREAD | {"metadata": {"run_id": run_id}})["log"]
+        log = app.invoke({"log": [run_id]}, THREAD | {"metadata": {"run_id": run_id}})["log"]
     saver.delete_for_runs(["b"])
-    assert app.get_state(THREAD).values["log"] == said
+    assert app.get_state(THREAD).values["log"] == log
     saver.delete_for_runs(["c"])
-    assert app.invoke({"log": ["d"]}, THREAD)["log"] == [*said[:4], "d", "answer"]
+    assert app.invoke({"log": ["d"]}, THREAD)["log"] == [*log[:4], "d", "answer"]
 
 
 def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
@@ -169,13 +169,13 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
             app = with_deltas(saver)
             await client.set_retention(versions=1)
             for number in range(4):
-                said = (await app.ainvoke({"log": [number]}, THREAD))["log"]
+                log = (await app.ainvoke({"log": [number]}, THREAD))["log"]
             before = [state async for state in app.aget_state_history(THREAD)]
             ahead_us = 2 * 24 * 60 * 60 * 10**6
             await client.put("other", "key", 1)
             while (await client.preview_retention(versions=1)).versions:
                 await asyncio.sleep(0.05)
-            assert (await app.aget_state(THREAD)).values["log"] == said
+            assert (await app.aget_state(THREAD)).values["log"] == log
             left = [state async for state in app.aget_state_history(THREAD)]
             assert 0 < len(left) < len(before)
             assert [state.values["log"] for state in left] == [
@@ -183,7 +183,7 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
             ]
             with pytest.raises(LostValueError, match="erased or trimmed"):
                 await app.aget_state(before[-1].config)
-            assert (await app.ainvoke({"log": [4]}, THREAD))["log"] == [*said, 4, "answer"]
+            assert (await app.ainvoke({"log": [4]}, THREAD))["log"] == [*log, 4, "answer"]
 
     run(scenario)
 
@@ -327,8 +327,8 @@ def test_transcripts_match_the_in_memory_saver(saver):
                 edited = HumanMessage(content=f"edited {step}", id=known)
                 app.update_state(position, {"messages": [edited]})
             else:
-                said = HumanMessage(content=f"{kind} {step}", id=f"h{step}")
-                app.invoke({"messages": [said]}, position)
+                message = HumanMessage(content=f"{kind} {step}", id=f"h{step}")
+                app.invoke({"messages": [message]}, position)
         assert history(ours) == history(theirs), (step, kind)
 
 

@@ -174,8 +174,8 @@ def test_long_session_survives_a_failed_compaction(statehouse, monkeypatch):
 def test_concurrent_append_survives_a_compaction(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
-            session, said = StatehouseSession("s", client), {"role": "user", "content": "wait!"}
-            compactor = Compactor(lambda: session.add_items([said]))
+            session, message = StatehouseSession("s", client), {"role": "user", "content": "wait!"}
+            compactor = Compactor(lambda: session.add_items([message]))
             assert "wait!" in await compacted(session, compactor, by_hand=False)
 
     asyncio.run(run())

@@ -39,12 +39,12 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.server.asked.append((self.path, dict(self.headers), body))
-        said = self.said(body)
-        if said.startswith("busy") and self.server.refused[said] < int(said.split()[1]):
-            self.server.refused[said] += 1
+        prompt = self.prompt(body)
+        if prompt.startswith("busy") and self.server.refused[prompt] < int(prompt.split()[1]):
+            self.server.refused[prompt] += 1
             error = {"error": {"message": "too many requests", "type": "rate_limit", "code": 429}}
             return self.send(429, json.dumps(error), **{"retry-after-ms": "1"})
-        answer = LARGE if said == "large" else f"{self.model(body)}: {said.upper()}"
+        answer = LARGE if prompt == "large" else f"{self.model(body)}: {prompt.upper()}"
         is_stream = body.get("stream") or "stream" in self.path
         if not is_stream:
             return self.send(200, json.dumps(WHOLE[self.kind](answer)))
@@ -54,8 +54,8 @@ class Handler(BaseHTTPRequestHandler):
             + f"data: {json.dumps(event)}\n\n"
             for event in events
         )
-        self.send(200, text, "text/event-stream", is_broken=said in ("break", "stall"))
-        if said == "stall":
+        self.send(200, text, "text/event-stream", is_broken=prompt in ("break", "stall"))
+        if prompt == "stall":
             self.rfile.read(1)  # Until the client disconnects.
 
     @property
@@ -65,14 +65,14 @@ class Handler(BaseHTTPRequestHandler):
     def model(self, body: dict[str, Any]) -> str:
         return body.get("model") or self.path.rpartition("/")[2].partition(":")[0]
 
-    def said(self, body: dict[str, Any]) -> str:
+    def prompt(self, body: dict[str, Any]) -> str:
         if isinstance(body.get("input"), str):
             return body["input"]
         messages = body.get("messages") or body.get("input") or body.get("contents")
         # Claude Code appends a description of the machine to the user's message.
         last = [message for message in messages if message.get("role") != "system"][-1]
-        said = last.get("content") or last["parts"]
-        return said if isinstance(said, str) else said[0]["text"]
+        prompt = last.get("content") or last["parts"]
+        return prompt if isinstance(prompt, str) else prompt[0]["text"]
 
     def send(
         self,

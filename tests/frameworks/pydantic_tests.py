@@ -88,8 +88,8 @@ def test_store_matches_the_in_memory_store(statehouse, seed, on_page):
                     try:
                         await step(store, kind, name, at, messages)
                         error = None
-                    except UserError as refusal:
-                        error = type(refusal)
+                    except UserError as rejection:
+                        error = type(rejection)
                     results.append((error, await everything(store, limit=at)))
                 assert results[0] == results[1], (number, kind, name, at)
 

@@ -13,21 +13,21 @@ STEPS_MIN = 2
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", QUICKSTARTS)
-def test_agent_resumes_after_sigkill_at_any_step(name, start, said, url):
+def test_agent_resumes_after_sigkill_at_any_step(name, start, expected_replies, url):
     for step in count(1):
         namespace = f"test-{uuid4()}"
         code, _ = start(name, url, namespace, step)
         assert code in (0, -signal.SIGKILL)
-        assert start(name, url, namespace) == (0, said[name]), step
+        assert start(name, url, namespace) == (0, expected_replies[name]), step
         if code == 0:
             break
     assert step > STEPS_MIN
 
 
 @pytest.mark.parametrize("name", QUICKSTARTS)
-def test_an_agent_does_not_notice_a_killed_leader(name, start, said, cluster):
+def test_an_agent_does_not_notice_a_killed_leader(name, start, expected_replies, cluster):
     for step in range(1, STEPS_MIN + 1):
         result = start(name, cluster.endpoints, f"test-{uuid4()}", step, cluster.folder)
-        assert result == (0, said[name]), step
+        assert result == (0, expected_replies[name]), step
         assert [report.node.pid() for report in cluster.reports()].count(None) == 1
         cluster.start()

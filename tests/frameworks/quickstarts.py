@@ -58,8 +58,8 @@ async def langgraph():
         if (await scout.aget_state(thread)).values:
             await scout.ainvoke(None, thread, durability="sync")
         for question in ANSWERS:
-            said = (await scout.aget_state(thread)).values.get("messages", [])
-            if question not in [message.content for message in said]:
+            history = (await scout.aget_state(thread)).values.get("messages", [])
+            if question not in [message.content for message in history]:
                 await scout.ainvoke({"messages": [question]}, thread, durability="sync")
         return [message.content for message in (await scout.aget_state(thread)).values["messages"]]
 
@@ -83,16 +83,16 @@ async def openai():
     async with AsyncStatehouse() as client:
         session = StatehouseSession("scout", client)
 
-        async def said():
+        async def replies():
             items = await session.get_items()
             return [item["content"][0]["text"] for item in items if item["role"] == "assistant"]
 
         for question, answer in ANSWERS.items():
-            if answer not in await said():
+            if answer not in await replies():
                 await Runner.run(
                     Agent(name="Scout", model=OpenAIModel()), question, session=session
                 )
-        return await said()
+        return await replies()
 
 
 class GoogleModel(BaseLlm):
@@ -110,18 +110,18 @@ async def google():
         agent = LlmAgent(name="scout", model=GoogleModel(model="scripted"))
         runner = GoogleRunner(app_name="scouts", agent=agent, session_service=sessions)
 
-        async def said():
+        async def replies():
             events = (await sessions.get_session(**names)).events
             return [event.content.parts[0].text for event in events if event.author == "scout"]
 
         for question, answer in ANSWERS.items():
-            if answer not in await said():
+            if answer not in await replies():
                 message = types.UserContent(question)
                 async for _ in runner.run_async(
                     user_id="ada", session_id="scout", new_message=message
                 ):
                     pass
-        return await said()
+        return await replies()
 
 
 async def pydantic():
@@ -189,7 +189,7 @@ async def claude():
     async with AsyncStatehouse() as client:
         store = StatehouseSessionStore(client)
 
-        async def said():
+        async def replies():
             messages = await get_session_messages_from_store(store, session_id, directory=home)
             return [
                 message.message["content"][0]["text"]
@@ -201,7 +201,7 @@ async def claude():
             model = {"ANTHROPIC_BASE_URL": provider.url, "ANTHROPIC_API_KEY": "none"}
             quiet = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
             for number, question in enumerate(ANSWERS):
-                before = await said()
+                before = await replies()
                 if len(before) > number:
                     continue
                 session = {"resume": session_id} if before else {"session_id": session_id}
@@ -210,7 +210,7 @@ async def claude():
                 )
                 async for _ in query(prompt=question, options=options):
                     pass
-        return await said()
+        return await replies()
 
 
 async def mcp():
@@ -243,11 +243,11 @@ QUICKSTARTS = {
 }
 
 
-def run(name, environment, results, step=0, folder=None, during=False):
+def run(name, environment, results, step=0, directory=None, during=False):
     """Run a quickstart and put its return value into `results`.
 
     After the given commit, SIGKILL is sent to this process, or to the leader of the cluster in
-    `folder`. The leader can also be killed during the commit.
+    `directory`. The leader can also be killed during the commit.
     """
     os.environ.update(environment)
     commits = count(1)
@@ -257,9 +257,9 @@ def run(name, environment, results, step=0, folder=None, during=False):
         """Return the function to call after the commit."""
         if next(commits) != step:
             return lambda: None
-        if folder is None:
+        if directory is None:
             return lambda: os.kill(os.getpid(), signal.SIGKILL)
-        cluster = LocalCluster(folder)
+        cluster = LocalCluster(directory)
         killer = Thread(target=cluster.kill, args=[eventually(cluster.leader)])
         if during:
             killer.start()

@@ -46,41 +46,41 @@ class OpenAI:
         self.client = wrap(openai.OpenAI(api_key=KEY, base_url=f"{url}/v1"))
         self.waiting = wrap(openai.AsyncOpenAI(api_key=KEY, base_url=f"{url}/v1"))
 
-    def arguments(self, said, model="m", **more):
-        return {"model": model, "messages": [{"role": "user", "content": said}], **more}
+    def arguments(self, prompt, model="m", **more):
+        return {"model": model, "messages": [{"role": "user", "content": prompt}], **more}
 
-    def ask(self, said, **more):
-        response = self.client.chat.completions.create(**self.arguments(said, **more))
+    def ask(self, prompt, **more):
+        response = self.client.chat.completions.create(**self.arguments(prompt, **more))
         return response.choices[0].message.content
 
-    def stream(self, said):
-        chunks = self.client.chat.completions.create(**self.arguments(said, stream=True))
+    def stream(self, prompt):
+        chunks = self.client.chat.completions.create(**self.arguments(prompt, stream=True))
         return "".join(chunk.choices[0].delta.content for chunk in chunks if chunk.choices)
 
-    async def ask_waiting(self, said):
-        response = await self.waiting.chat.completions.create(**self.arguments(said))
+    async def ask_waiting(self, prompt):
+        response = await self.waiting.chat.completions.create(**self.arguments(prompt))
         return response.choices[0].message.content
 
-    async def stream_waiting(self, said):
-        chunks = await self.waiting.chat.completions.create(**self.arguments(said, stream=True))
+    async def stream_waiting(self, prompt):
+        chunks = await self.waiting.chat.completions.create(**self.arguments(prompt, stream=True))
         return "".join([chunk.choices[0].delta.content async for chunk in chunks if chunk.choices])
 
 
 class OpenAIResponses(OpenAI):
-    def ask(self, said):
-        return self.client.responses.create(model="m", input=said).output_text
+    def ask(self, prompt):
+        return self.client.responses.create(model="m", input=prompt).output_text
 
-    def stream(self, said):
-        with self.client.responses.stream(model="m", input=said) as stream:
+    def stream(self, prompt):
+        with self.client.responses.stream(model="m", input=prompt) as stream:
             return "".join(
                 event.delta for event in stream if event.type == "response.output_text.delta"
             )
 
-    async def ask_waiting(self, said):
-        return (await self.waiting.responses.create(model="m", input=said)).output_text
+    async def ask_waiting(self, prompt):
+        return (await self.waiting.responses.create(model="m", input=prompt)).output_text
 
-    async def stream_waiting(self, said):
-        async with self.waiting.responses.stream(model="m", input=said) as stream:
+    async def stream_waiting(self, prompt):
+        async with self.waiting.responses.stream(model="m", input=prompt) as stream:
             return (await stream.get_final_response()).output_text
 
 
@@ -89,21 +89,21 @@ class Anthropic:
         self.client = wrap(anthropic.Anthropic(api_key=KEY, base_url=url))
         self.waiting = wrap(anthropic.AsyncAnthropic(api_key=KEY, base_url=url))
 
-    def arguments(self, said):
-        return {"model": "m", "max_tokens": 9, "messages": [{"role": "user", "content": said}]}
+    def arguments(self, prompt):
+        return {"model": "m", "max_tokens": 9, "messages": [{"role": "user", "content": prompt}]}
 
-    def ask(self, said):
-        return self.client.messages.create(**self.arguments(said)).content[0].text
+    def ask(self, prompt):
+        return self.client.messages.create(**self.arguments(prompt)).content[0].text
 
-    def stream(self, said):
-        with self.client.messages.stream(**self.arguments(said)) as stream:
+    def stream(self, prompt):
+        with self.client.messages.stream(**self.arguments(prompt)) as stream:
             return "".join(stream.text_stream)
 
-    async def ask_waiting(self, said):
-        return (await self.waiting.messages.create(**self.arguments(said))).content[0].text
+    async def ask_waiting(self, prompt):
+        return (await self.waiting.messages.create(**self.arguments(prompt))).content[0].text
 
-    async def stream_waiting(self, said):
-        async with self.waiting.messages.stream(**self.arguments(said)) as stream:
+    async def stream_waiting(self, prompt):
+        async with self.waiting.messages.stream(**self.arguments(prompt)) as stream:
             return "".join([text async for text in stream.text_stream])
 
 
@@ -111,18 +111,18 @@ class Google:
     def __init__(self, url):
         self.client = wrap(genai.Client(api_key=KEY, http_options={"base_url": url}))
 
-    def ask(self, said):
-        return self.client.models.generate_content(model="m", contents=said).text
+    def ask(self, prompt):
+        return self.client.models.generate_content(model="m", contents=prompt).text
 
-    def stream(self, said):
-        chunks = self.client.models.generate_content_stream(model="m", contents=said)
+    def stream(self, prompt):
+        chunks = self.client.models.generate_content_stream(model="m", contents=prompt)
         return "".join(chunk.text for chunk in chunks)
 
-    async def ask_waiting(self, said):
-        return (await self.client.aio.models.generate_content(model="m", contents=said)).text
+    async def ask_waiting(self, prompt):
+        return (await self.client.aio.models.generate_content(model="m", contents=prompt)).text
 
-    async def stream_waiting(self, said):
-        chunks = await self.client.aio.models.generate_content_stream(model="m", contents=said)
+    async def stream_waiting(self, prompt):
+        chunks = await self.client.aio.models.generate_content_stream(model="m", contents=prompt)
         return "".join([chunk.text async for chunk in chunks])
 
 
@@ -142,11 +142,11 @@ def no_sleep(monkeypatch):
     return lambda: monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("it waits"))
 
 
-def in_all_ways(agent, said):
+def in_all_ways(agent, prompt):
     async def waiting():
-        return [await agent.ask_waiting(said), await agent.stream_waiting(said)]
+        return [await agent.ask_waiting(prompt), await agent.stream_waiting(prompt)]
 
-    return [agent.ask(said), agent.stream(said), *agent.run(waiting())]
+    return [agent.ask(prompt), agent.stream(prompt), *agent.run(waiting())]
 
 
 def test_replay_needs_no_provider(agent, provider, statehouse):
@@ -280,16 +280,16 @@ def test_cancelled_stream(provider, statehouse):
     agent = OpenAI(provider.url)
 
     async def program():
-        said, heard = asyncio.Event(), []
+        started, heard = asyncio.Event(), []
 
         async def listen():
             arguments = agent.arguments("stall", stream=True)
             async for chunk in await agent.waiting.chat.completions.create(**arguments):
                 heard.append(chunk.choices[0].delta.content)
-                said.set()
+                started.set()
 
         listening = asyncio.create_task(listen())
-        await asyncio.wait_for(said.wait(), 30)
+        await asyncio.wait_for(started.wait(), 30)
         listening.cancel()
         await asyncio.wait([listening])
         return await agent.ask_waiting("".join(heard))

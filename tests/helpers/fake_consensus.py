@@ -117,7 +117,7 @@ class FakeConsensus:
 
     def remove_member(self, name):
         if name != self.other.name:
-            raise MembershipRejectedError(f"{name} is no member")
+            raise MembershipRejectedError(f"{name} is not a member")
 
     def transfer(self, name):
         self.transferred.append(name)

@@ -313,7 +313,7 @@ def test_invalid_unknown_does_not_repeat_the_action(client, agent_id, unknown):
     assert bank.charges == []
 
 
-def test_end_effect_does_not_overwrite_an_outcome(client, agent_id):
+def test_resolve_effect_does_not_overwrite_an_outcome(client, agent_id):
     interrupt(client, agent_id)
     (effect,) = client.unknown_effects(agent_id)
     client.effect(agent_id, "r", "charge", lambda: "receipt", unknown="again")
@@ -328,7 +328,7 @@ def test_owner_resolves_an_effect_through_its_claim(client, agent_id):
         assert claim.effect("r", "charge", Bank().charge) == "seen"
 
 
-def test_attempts_share_the_idempotency_key_and_get_growing_tokens(client, agent_id):
+def test_attempts_share_the_idempotency_key_and_get_increasing_tokens(client, agent_id):
     contexts = []
 
     def time_out(context):

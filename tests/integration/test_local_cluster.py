@@ -82,7 +82,7 @@ def test_start_succeeds_even_if_a_node_is_busy_afterwards(tmp_path, capsys):
     run.__globals__["LocalCluster"] = lambda *_, **__: busy
     arguments = SimpleNamespace(command="start", data=tmp_path, nodes=1, base_port=0)
     assert run(arguments) == 0
-    assert "takes no writes\nexport STATEHOUSE_URL=one" in capsys.readouterr().out
+    assert "not accepting writes\nexport STATEHOUSE_URL=one" in capsys.readouterr().out
 
 
 def test_clusters_run_side_by_side(fresh_cluster):

@@ -16,7 +16,7 @@ def client(cluster):
         yield client
 
 
-def test_restore_and_revert_reject_managed_keys_only(client, agent_id):
+def test_rollback_and_revert_reject_managed_keys_only(client, agent_id):
     first = client.put(agent_id, "notes/1", "old")
     checkpoint = client.put(agent_id, KEY, {})
     last = client.put(agent_id, "notes/1", "new")

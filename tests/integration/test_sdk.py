@@ -203,8 +203,8 @@ class TestFailures:
         self, fresh_cluster: StartCluster, agent_id: str
     ):
         cluster = fresh_cluster()
-        with Statehouse(cluster.endpoints) as patient, cluster.client(timeout=4) as client:
-            put(patient, agent_id, "k", 1)
+        with Statehouse(cluster.endpoints) as default_client, cluster.client(timeout=4) as client:
+            put(default_client, agent_id, "k", 1)
             eventually(lambda: client.get_state(agent_id, "k").exists)
             survivor = eventually(cluster.leader, what="a leader")
             others = [number for number in (1, 2, 3) if number != survivor]
@@ -228,7 +228,7 @@ class TestFailures:
                     return tx.commit()
 
             eventually(commit)
-            result = patient.get_state(agent_id, "k")
+            result = default_client.get_state(agent_id, "k")
             assert (result.value, result.version) == (2, 2)
 
     def test_client_survives_restart_of_a_single_node_cluster(

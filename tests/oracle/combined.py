@@ -57,7 +57,7 @@ NIGHTS = (
 
 
 class Scenario:
-    """The days and nights of one seed."""
+    """One seed's run: simulated days of steps, with a restart or restore each night."""
 
     def __init__(self, seed, directory):
         secure = directory / "secure"
@@ -95,7 +95,7 @@ class Scenario:
         self.steps.adopt()
 
     def day(self, night):
-        """Returns the oracle as it was in the afternoon, which a night may go back to."""
+        """Returns a mid-day copy of the oracle, which the night's restore may return to."""
         steps = self.steps
         for _ in range(STEPS_PER_DAY * 3 // 4):
             steps.step()
@@ -145,7 +145,7 @@ class Scenario:
             self.morning(is_restored=self.restore_point(afternoon))
 
     def stop(self):
-        """Kills the node; it is a day later when it runs again."""
+        """Kills the node, and advances the clock of its next start by a day."""
         self.clients.close()
         self.steps.leases.clear()
         self.node.kill()
@@ -155,7 +155,7 @@ class Scenario:
         self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
 
     def restore_point(self, afternoon):
-        """Returns False if the point was rightly rejected, and the old data directory stays."""
+        """Returns False if the point was correctly rejected; the old data directory is kept."""
         point, data = afternoon.commit_ts, self.node.data
         self.steps.log("restore --at", point)
         try:
@@ -179,7 +179,7 @@ class Scenario:
         self.steps.model = earlier
 
     def morning(self, *, is_restored=False, repeats_erasures=False):
-        """Starts the node, and checks what it and the restore have committed by themselves."""
+        """Starts the node, and checks the commits made by expiry and by the restore."""
         steps, model = self.steps, self.steps.model
         self.node.start()
         steps.admin, steps.limited = self.connect(self.admin_file), self.connect(self.limited_file)
@@ -199,7 +199,7 @@ class Scenario:
         for operation in steps.adopt():
             name = operation.agent_id, operation.key
             is_expiry = not operation.kind and name in due
-            # A restore ends all leases, and records the later rules that had trimmed its history.
+            # A restore revokes all leases and records the later rules that trimmed its history.
             is_reset = not operation.kind and (name in leases or name[0] == system_records.RULES)
             is_erasure = operation.key in (system_records.ERASED, system_records.REMOVED)
             require(
@@ -226,7 +226,7 @@ def run_seed(seed, directory):
     """Returns the steps of the seed, and how often each kind succeeded or was rejected.
 
     Raises:
-        AssertionError: The node differs from the oracle. It has the seed and the steps.
+        AssertionError: The node differs from the oracle. The message has the seed and the steps.
     """
     scenario = Scenario(seed, directory)
     try:
@@ -262,9 +262,9 @@ def _run_in_worker(seed, verbose):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
+    parser.add_argument("--seeds", type=int, default=1, help="number of seeds to run")
     parser.add_argument("--start", type=int, default=0, help="the first seed")
-    parser.add_argument("--jobs", type=int, default=1, help="how many to run at a time")
+    parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--verbose", action="store_true", help="print the steps of every seed")
     arguments = parser.parse_args()
     seeds, total = range(arguments.start, arguments.start + arguments.seeds), Counter()

@@ -226,7 +226,7 @@ def check_agents(client, model, visible):
 
 
 def check_log(client, model):
-    """The whole log is the oracle's, and both the node and the client can verify it."""
+    """Checks that the log matches the oracle's, and that both node and client verify it."""
     expected = model_history.events(model, model.commit_ts, NAMESPACE)
     check_events("replay of the namespace", model, client.replay(), expected)
     result = list(client.verify())[-1]
@@ -236,12 +236,14 @@ def check_log(client, model):
 
 
 def check_still_erased(restored, original):
-    """A restored history has every version erased that was erased in the original."""
+    """Checks that every version erased in the original is also erased after a restore."""
     for name, generations in restored.generations_by_agent.items():
-        for generation, original_life in zip(
+        for generation, original_generation in zip(
             generations, original.generations_by_agent.get(name, ()), strict=False
         ):
-            erased = {identity(version) for version in original_life.versions if version.erased}
+            erased = {
+                identity(version) for version in original_generation.versions if version.erased
+            }
             values = {identity(version) for version in generation.versions if version.kind}
             check(
                 f"erased values of {name[1]!r} that the restore brought back",
@@ -251,7 +253,7 @@ def check_still_erased(restored, original):
 
 
 def texts_in_files(directory, texts):
-    """Returns those of the texts that some file below the directory contains.
+    """Returns the texts that occur in any file under the directory.
 
     Compression keeps the first occurrence of a random text, except perhaps for its ends.
     """

@@ -69,7 +69,7 @@ class Steps:
         self.counts = Counter()
         self.may_erase = True
         self.erasures = []
-        self.leases = {}  # (agent, name, the commit_ts that took it) -> the SDK's lease
+        self.leases = {}  # (agent, name, the commit_ts that acquired it) -> the SDK's lease
         self.last_token = None
 
     def step(self):
@@ -87,7 +87,7 @@ class Steps:
         return self.random.random() < probability
 
     def agent(self):
-        """Mostly one that exists."""
+        """Picks an agent, usually an existing one."""
         existing = [agent for agent in AGENTS if self.model.exists(agent)]
         return self.random.choice(existing if existing and self.chance(0.93) else AGENTS)
 
@@ -103,18 +103,18 @@ class Steps:
         return "<" + "".join(self.random.choices(string.ascii_letters, k=24)) + ">"
 
     def client(self, *agents):
-        """Often the limited user, if it has the permissions."""
+        """Picks a client: often the limited user, if it has the permissions."""
         return self.limited if set(agents) <= {*PERMITTED} and self.chance(0.6) else self.admin
 
     def visible(self, client):
         return PERMITTED if client is self.limited else AGENTS
 
-    # -- Both sides
+    # -- Comparing with the oracle
 
     def attempt(self, call, must=(), may=()):
         """Returns the result of a call, or REJECTED.
 
-        It has to raise one of `must`, if there are any, and it may raise one of `may`.
+        `must` lists errors of which one is required, and `may` those that are allowed.
         """
         try:
             result = call()
@@ -330,7 +330,7 @@ class Steps:
         self.wait_for_retention()
 
     def wait_for_retention(self):
-        """The next steps must not depend on how far a pass has come."""
+        """Waits for a retention pass, so that later steps do not depend on its progress."""
         self.node.wait_for_log("Retention finished a pass")
         self.model.allow_trimming()
 
@@ -490,11 +490,11 @@ class Steps:
         forks = {
             model.name_of(generation) for generation in model.descendants(agent) if options["forks"]
         }
-        check("erased agents that are no forks", {f.agent for f in result.forks} - forks, set())
+        check("erased agents that are not forks", {f.agent for f in result.forks} - forks, set())
         check("the commits of the erasure", self.adopt(), expected)
 
     def _check_remaining(self, agent, mark, result, visible):
-        """Every relative that stores a value under the erased keys is named, and no other agent."""
+        """Every relative that stores a value under the erased keys is reported, and no other."""
         model, generations = self.model, self.model.generations(agent)
         stored = [
             version
@@ -521,7 +521,7 @@ class Steps:
         }
         named = {copy.agent for copy in result.remaining}
         check(f"copies that {result} omits", holders & {*visible} - named, set())
-        check("named without a copy", named - {version.name[1] for version in stored}, set())
+        check("reported without a copy", named - {version.name[1] for version in stored}, set())
         check("named without permission", named - {*visible}, set())
         require(result.incomplete or holders <= {*visible}, f"{holders} hold copies: {result}")
 
@@ -594,7 +594,7 @@ class Steps:
         history = list(filter(is_record, own + model.generation(agent).versions))
         records = [value_of(version) for version in history if version.kind]
         results = [record["result"] for record in records if record["state"] == "done"]
-        # A removed fork's inherited records are not the name's own, but may still be found.
+        # A removed fork's inherited records belong to its parent, but may still be found.
         reachable = list(filter(is_record, model.reachable(agent)))
         is_lost = any(v.erased or identity(v) in model.trimmable for v in reachable)
         try:

@@ -71,7 +71,7 @@ class Model:
         self.versions = []
         self.generations_by_agent = {}  # (namespace, agent) -> generations
         self.commits = []  # (commit_ts, time, transaction)
-        self.receipts = {}  # (client, sequence) -> (content, answer)
+        self.receipts = {}  # (client, sequence) -> (content, result)
         self.groups = []  # (time, commit_ts at the end, [(client, sequence)])
         self.gone = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
@@ -88,7 +88,7 @@ class Model:
     # -- Writing
 
     def apply(self, attempts, at_us):
-        """attempts: (transaction, born_at, acknowledged) of one group; returns the answers."""
+        """attempts: (transaction, born_at, acknowledged) of one group; returns the results."""
         time_us = max([at_us] + [commit[1] for commit in self.commits[-1:]])
         self._forget(time_us)
         self.groups.append([time_us, 0, []])

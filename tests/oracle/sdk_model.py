@@ -256,11 +256,11 @@ class SdkModel(Model):
 
     def note_merge(self, source, target, prefix):
         """The last commit was a merge: the target has now seen what the source had."""
-        source_life, target_life = self.generation(source), self.generation(target)
-        self.merges.append((source_life, target_life))
-        theirs = self._cells_at(source_life, self.commit_ts)
-        before = self._cells_at(target_life, self.commit_ts - 1)
-        after = self._cells_at(target_life, self.commit_ts)
+        source_generation, target_generation = self.generation(source), self.generation(target)
+        self.merges.append((source_generation, target_generation))
+        theirs = self._cells_at(source_generation, self.commit_ts)
+        before = self._cells_at(target_generation, self.commit_ts - 1)
+        after = self._cells_at(target_generation, self.commit_ts)
         for key, incoming in theirs.cells.items():
             old, new = before.cell(key), after.cell(key)
             if not key.startswith(prefix) or incoming.change in old.seen:
@@ -270,4 +270,4 @@ class SdkModel(Model):
             else:
                 after.cells[key] = merge_model.merge(incoming, new, "target", len(self.changes))
                 self.changes.append(after.cell(key))
-        self.cells[target_life].append((self.commit_ts, after))
+        self.cells[target_generation].append((self.commit_ts, after))

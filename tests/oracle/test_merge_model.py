@@ -55,7 +55,7 @@ class History:
         if len(self.agents) < AGENTS:
             parent = self.random.choice([*self.agents])
             name = self.random.choice([str(n) for n in range(AGENTS) if str(n) not in self.agents])
-            points = [ts for one, ts in self.past if one == parent]
+            points = [ts for agent, ts in self.past if agent == parent]
             if points and self.random.random() < 0.3:
                 at = self.random.choice(points)
                 await self.client.fork(parent, name, at)
@@ -116,7 +116,7 @@ class History:
     async def check(self):
         for name, agent in self.agents.items():
             state = await self.client.snapshot(name)
-            held = {key: one.value for key, one in state.records.items()}
+            held = {key: record.value for key, record in state.records.items()}
             assert held == agent.values(), name
 
 

@@ -121,7 +121,7 @@ def test_violation_prints_the_command_to_reproduce_it():
     run = simulate("--seeds", 3, "--mutant", "no flush before a response")
     assert run.returncode == 1
     assert "before it is synced" in run.stdout
-    command = run.stdout.splitlines()[-1].removeprefix("again: ")
+    command = run.stdout.splitlines()[-1].removeprefix("reproduce: ")
     assert (
         command == "scripts/simulate.py --seeds 1 --start 0 --mutant 'no flush before a response'"
     )

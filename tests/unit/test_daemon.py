@@ -31,7 +31,7 @@ def caused_by(error, number):
             StoreOpenError(f"IO error: {os.strerror(errno.ENOSPC)}: 000012.log"),
             daemon.EXIT_TRY_LATER,
         ),
-        (StoreOpenError("damaged"), daemon.EXIT_REFUSED),
+        (StoreOpenError("corrupt"), daemon.EXIT_REFUSED),
     ],
 )
 def test_exit_code_shows_whether_a_retry_may_succeed(error, code):

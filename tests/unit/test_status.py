@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from statehouse_server.status import TRANSITIONS, Event, Phase, can_answer, has_status, next_phase
 
-TOLD = {
+PHASE_AFTER = {
     Event.FORMS: Phase.FORMING,
     Event.JOINS: Phase.JOINING,
     Event.VOTES: Phase.SERVING,
@@ -37,9 +37,9 @@ def test_a_node_in_any_phase_can_be_stopped(phase):
     assert next_phase(phase, Event.STOP) is Phase.DRAINING
 
 
-@pytest.mark.parametrize("event", list(TOLD))
+@pytest.mark.parametrize("event", list(PHASE_AFTER))
 def test_starting_node_follows_consensus(event):
-    assert next_phase(Phase.STARTING, event) is TOLD[event]
+    assert next_phase(Phase.STARTING, event) is PHASE_AFTER[event]
 
 
 @pytest.mark.parametrize("event", [Event.FORMS, Event.JOINS])

@@ -36,7 +36,7 @@ Everything runs on the raft thread, which calls `step` in a loop. Each call is o
 7. Sync the log, then send the responses that step 6 queued.
 
 Requests from the application (`propose_all`, `read`, `change`, `transfer`) carry an opaque ticket
-and return at once. `take_outcomes` later returns exactly one outcome for each ticket.
+and return immediately. `take_outcomes` later returns exactly one outcome for each ticket.
 
 Invariants
 ----------
@@ -432,7 +432,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return member is not None and member.uuid == self.uuid
 
     def status_key(self) -> tuple[object, ...]:
-        """Return a cheap value that changes whenever the status should be published at once."""
+        """Return a cheap value that changes whenever the status should be published right away."""
         return (
             self._SyncObj__raftCurrentTerm,
             self._SyncObj__raftState,
@@ -594,7 +594,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._record_read_ack(node, message["x_round"])
 
     def _confirm_round(self, leader: str, round_number: int) -> None:
-        """Confirm the leader's ReadIndex round at once, without acknowledging any entry."""
+        """Confirm the leader's ReadIndex round immediately, without acknowledging any entry."""
         response = self._append_response(self.log.last_index + 1, False, False, round_number)
         self._links.send(leader, self._stamp(response))
 
@@ -1276,7 +1276,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._refresh_configuration()
 
     def _update_library_voters(self, change: Change, name: str) -> None:
-        """Make the library use the new voters at once. A promoted learner keeps its progress."""
+        """Switch the library to the new voters now. A promoted learner keeps its progress."""
         was_learner = self._learners.pop(name, None) is not None
         progress = self._progress[name]
         indexes = progress.next_index, progress.match_index

@@ -33,7 +33,7 @@ _COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 _BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
 
-# These tables are only scanned or asked for existing rows, so Bloom filters would not help.
+# These tables are only scanned, or read by keys that exist, so Bloom filters would not help.
 _NEVER_MISSED = (
     Table.EVENTS,
     Table.AGENT_EVENTS,

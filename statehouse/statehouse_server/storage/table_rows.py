@@ -32,7 +32,7 @@ class StoreFailedError(Exception):
 
 
 class MissingRowError(StoreFailedError):
-    """A row is missing that another row refers to."""
+    """A row that another row refers to is missing."""
 
 
 YIELD_AFTER_ROWS: Final = 256
@@ -60,7 +60,7 @@ class YieldPoint:
         return True
 
     def reset(self) -> None:
-        """Starts again after a result."""
+        """Resets the counters after a result."""
         self._rows = self._bytes = 0
 
 

@@ -19,7 +19,7 @@ from statehouse import Statehouse
 
 @pytest.fixture(scope="module")
 def server():
-    """A backup covers all namespaces, so a node of its own keeps the files small."""
+    """A backup covers all namespaces, so a dedicated node keeps the files small."""
     with Server() as server:
         with server.client() as client:
             for number in range(7):

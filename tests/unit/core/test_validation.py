@@ -26,7 +26,7 @@ def test_valid_name_passes(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "expected"),
     [
         ("", "empty"),
         ("a\x00b", "control character '\\\\x00'"),
@@ -37,7 +37,7 @@ def test_valid_name_passes(name):
         ("é\udfff", "lone surrogate"),
     ],
 )
-def test_invalid_name_is_rejected_with_its_field(name, says):
+def test_invalid_name_is_rejected_with_its_field(name, expected):
     for names, field in (
         ((name, "a", "k"), "namespace"),
         (("n", name, "k"), "agent_id"),
@@ -46,7 +46,7 @@ def test_invalid_name_is_rejected_with_its_field(name, says):
         failure = rejection(validation.check_names, *names)
         assert failure.reason is Reason.INVALID_ARGUMENT
         assert failure.message.startswith(field)
-        assert says.replace("\\\\", "\\") in failure.message
+        assert expected.replace("\\\\", "\\") in failure.message
 
 
 @pytest.mark.parametrize("name", ["a" * 1025, "é" * 513, "\U0001f600" * 257])
@@ -140,7 +140,7 @@ def test_valid_transaction_passes():
     validation.check_transaction(transaction(sequence=2**63 - 1))
 
 
-MARKS = [
+SYSTEM_RECORDS = [
     mark(Label("l", 1)),
     mark(Label("l", 0)),
     mark(Fork("parent", 1)),
@@ -149,30 +149,30 @@ MARKS = [
 ]
 
 
-@pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_only_declared_operations_may_set_system_records(one):
+@pytest.mark.parametrize("operation", SYSTEM_RECORDS, ids=repr)
+def test_only_declared_operations_may_set_system_records(operation):
     request = [
-        version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id),
+        version_is(operation.key, 0, namespace=operation.namespace, agent=operation.agent_id),
         version_is("k", 0),
     ]
-    txn = transaction(one, sequence=1, preconditions=request)
+    txn = transaction(operation, sequence=1, preconditions=request)
     validation.check_transaction(txn, frozenset({0}))
     assert validation.shape_fault(Submission(0, 0, b""), txn, has_system=True) is None
 
 
-@pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_client_key_that_looks_like_a_system_record_is_rejected(one):
-    txn = transaction(write("k"), one, sequence=1)
+@pytest.mark.parametrize("operation", SYSTEM_RECORDS, ids=repr)
+def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
+    txn = transaction(write("k"), operation, sequence=1)
     assert "control character" in rejection(validation.check_transaction, txn).message
-    assert "control character" in rejection(validation.check_operation, one).message
-    request = version_is(one.key, 0, namespace=one.namespace, agent=one.agent_id)
+    assert "control character" in rejection(validation.check_operation, operation).message
+    request = version_is(operation.key, 0, namespace=operation.namespace, agent=operation.agent_id)
     alone = transaction(mark(Label("other", 1)), sequence=1, preconditions=[request])
     failure = rejection(validation.check_transaction, alone, frozenset({0}))
     assert failure.message.startswith("preconditions[0].")
 
 
 @pytest.mark.parametrize(
-    ("one", "says"),
+    ("record", "expected"),
     [
         (mark(Label("", 1)), "operations[0].mark.label.name is empty"),
         (mark(Label("a\nb", 1)), "operations[0].mark.label.name contains the control"),
@@ -191,10 +191,12 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(one):
     ],
     ids=repr,
 )
-def test_invalid_system_record_is_rejected_with_its_field(one, says):
-    failure = rejection(validation.check_transaction, transaction(one, sequence=1), frozenset({0}))
+def test_invalid_system_record_is_rejected_with_its_field(record, expected):
+    failure = rejection(
+        validation.check_transaction, transaction(record, sequence=1), frozenset({0})
+    )
     assert failure.reason is Reason.INVALID_ARGUMENT
-    assert failure.message.startswith(says)
+    assert failure.message.startswith(expected)
 
 
 def test_system_record_name_may_have_the_maximum_length():
@@ -214,7 +216,7 @@ def test_fork_must_be_the_only_operation():
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "expected"),
     [
         ({"sequence": 0}, "op_id.sequence is 0"),
         ({"sequence": 2**63}, "op_id.sequence"),
@@ -228,10 +230,10 @@ def test_fork_must_be_the_only_operation():
         ({"metadata": Metadata(actor="\ud800")}, "lone surrogate"),
     ],
 )
-def test_invalid_transaction_is_rejected_with_its_field(more, says):
+def test_invalid_transaction_is_rejected_with_its_field(more, expected):
     failure = rejection(validation.check_transaction, transaction(**{"sequence": 1, **more}))
     assert failure.reason is Reason.INVALID_ARGUMENT
-    assert says in failure.message
+    assert expected in failure.message
 
 
 def test_error_names_the_index_of_the_invalid_operation():

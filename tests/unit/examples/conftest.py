@@ -1,4 +1,4 @@
-"""Makes the example's modules importable as they are when it runs: from its own folder."""
+"""Puts the example's directory on the import path, as running it does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The example agent's planners: decisions that depend on the recorded steps and on nothing else."""
+"""The example agent's planners decide from the recorded steps alone."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ QUESTION = "How many lines of Python are there?"
 
 
 def _played(question, results):
-    """The actions of the built-in planner when each tool answers from `results`."""
+    """The actions of the built-in planner when each tool returns its entry of `results`."""
     steps = []
     while True:
-        # A new planner each time: it must not remember.
+        # A new planner each time: it must be stateless.
         action = RulePlanner().next_action(question, steps)
         steps.append(Step(action, results.get(action.tool, {})))
         if action.tool == FINAL:
             return [step.action for step in steps]
 
 
-def test_the_rules_list_count_add_note_report_and_answer():
+def test_rule_planner_runs_the_steps_in_order():
     results = {
         "list_files": {"folders": {"a": 2, "b": 1}, "files": 3},
         "count": {"count": 10},
@@ -47,12 +47,12 @@ def test_the_same_steps_lead_to_the_same_action():
     assert RulePlanner().next_action(QUESTION, steps) == RulePlanner().next_action(QUESTION, steps)
 
 
-def test_a_folder_without_such_files_is_answered_at_once():
+def test_directory_without_matching_files_is_answered_immediately():
     actions = _played(QUESTION, {"list_files": {"folders": {}, "files": 0}})
     assert [action.tool for action in actions] == ["list_files", "final"]
 
 
-def test_many_folders_share_the_last_count():
+def test_remaining_directories_are_counted_in_one_step():
     folders = {f"f{number:02}": 1 for number in range(30)}
     actions = _played(QUESTION, {"list_files": {"folders": folders, "files": 30}})
     counted = [

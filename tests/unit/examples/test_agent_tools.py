@@ -1,4 +1,4 @@
-"""The example agent's tools: bounded, confined to one folder, the same when done twice."""
+"""The example agent's tools: bounded, confined to one directory, and idempotent."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tools import Toolbox, ToolError, evaluate
 
 @pytest.fixture
 def tools(tmp_path):
-    folder = tmp_path / "repository"
+    directory = tmp_path / "repository"
     for path, text in {
         "top.py": "one\n",
         "src/a.py": "two\nthree\n",
@@ -17,14 +17,14 @@ def tools(tmp_path):
         ".hidden/c.py": "not seen\n",
         "build/d.py": "not seen\n",
     }.items():
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).write_text(text)
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_text(text)
     (tmp_path / "secret.py").write_text("secret\n")
-    (folder / "src" / "link.py").symlink_to(tmp_path / "secret.py")
-    return Toolbox(folder, tmp_path / "reports")
+    (directory / "src" / "link.py").symlink_to(tmp_path / "secret.py")
+    return Toolbox(directory, tmp_path / "reports")
 
 
-def test_files_are_listed_by_top_level_folder_without_hidden_and_linked_ones(tools):
+def test_files_are_listed_by_top_level_directory_without_hidden_files_or_symlinks(tools):
     assert tools.run("list_files", {"suffix": ".py"}) == {"folders": {".": 1, "src": 2}, "files": 3}
 
 
@@ -35,25 +35,25 @@ def test_lines_words_and_occurrences_are_counted(tools, what, count):
 
 
 def test_a_file_is_read_up_to_a_number_of_lines(tools):
-    told = tools.run("read_file", {"path": "src/a.py", "lines": 1})
-    assert told == {"path": "src/a.py", "lines": ["two"], "more": True}
+    result = tools.run("read_file", {"path": "src/a.py", "lines": 1})
+    assert result == {"path": "src/a.py", "lines": ["two"], "more": True}
 
 
 @pytest.mark.parametrize("path", ["../secret.py", "/etc/passwd", "src/link.py"])
-def test_nothing_outside_the_folder_is_read(tools, path):
+def test_nothing_outside_the_directory_is_read(tools, path):
     assert "is not inside" in tools.run("read_file", {"path": path})["error"]
 
 
-def test_what_goes_wrong_is_a_result(tools):
+def test_errors_are_returned_as_results(tools):
     assert "there is no tool" in tools.run("launch", {})["error"]
     assert "error" in tools.run("count", {"nonsense": 1})
     assert "error" in tools.run("read_file", {"path": "nowhere"})
 
 
-def test_a_report_is_written_again_without_difference_and_only_into_its_folder(tools, tmp_path):
+def test_writing_a_report_is_idempotent_and_confined_to_its_directory(tools, tmp_path):
     for _ in range(2):
-        told = tools.run("write_report", {"name": "r.md", "text": "all is well"})
-    assert told["bytes"] == 11
+        result = tools.run("write_report", {"name": "r.md", "text": "all is well"})
+    assert result["bytes"] == 11
     assert [path.name for path in (tmp_path / "reports").iterdir()] == ["r.md"]
     assert "error" in tools.run("write_report", {"name": "../r.md", "text": ""})
 
@@ -83,6 +83,6 @@ def test_arithmetic_is_calculated(expression, value):
         "(" * 500 + ")" * 500,
     ],
 )
-def test_anything_else_is_refused(expression):
+def test_other_expressions_are_rejected(expression):
     with pytest.raises(ToolError):
         evaluate(expression)

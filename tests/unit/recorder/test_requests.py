@@ -39,8 +39,10 @@ def test_a_conversation_is_stored_once():
 def test_interleaved_conversations_are_each_delta_encoded():
     conversations, rows = Conversations(), []
     for number in range(1, 9):
-        said = [{"content": f"{'odd' if number % 2 else 'even'} {turn}"} for turn in range(number)]
-        rows.append(conversations.shorten(number, {"body": {"messages": said}}))
+        messages = [
+            {"content": f"{'odd' if number % 2 else 'even'} {turn}"} for turn in range(number)
+        ]
+        rows.append(conversations.shorten(number, {"body": {"messages": messages}}))
     assert [row["base"]["call"] for row in rows[2:]] == [1, 2, 3, 4, 5, 6]
 
 

@@ -217,7 +217,7 @@ class TestFormat:
             store._database.write(puts, [] if puts else [(Table.META, key)])
 
     @pytest.mark.parametrize(
-        ("key", "row", "says"),
+        ("key", "row", "expected"),
         [
             (META_FORMAT, b"5", "format '5', and this release supports only 4"),
             (META_FORMAT, None, "format none"),
@@ -230,9 +230,9 @@ class TestFormat:
             ),
         ],
     )
-    def test_foreign_database_is_rejected(self, tmp_path, key, row, says):
+    def test_foreign_database_is_rejected(self, tmp_path, key, row, expected):
         self.break_row(tmp_path, key, row)
-        with pytest.raises(StoreOpenError, match=says) as caught:
+        with pytest.raises(StoreOpenError, match=expected) as caught:
             opened(tmp_path)
         assert str(tmp_path) in str(caught.value)
 
@@ -314,17 +314,19 @@ class TestCheckpoint:
         with pytest.raises(StoreFailedError, match="cannot copy"):
             store.checkpoint(tmp_path / "copy")
 
-    @pytest.mark.parametrize("damage", ["empty", "no manifest", "short table"])
-    def test_corrupt_checkpoint_is_rejected_and_the_state_is_kept(self, store, tmp_path, damage):
+    @pytest.mark.parametrize("corruption", ["empty", "no manifest", "short table"])
+    def test_corrupt_checkpoint_is_rejected_and_the_state_is_kept(
+        self, store, tmp_path, corruption
+    ):
         log = Log(store)
         log.commit(write("k"))
         copy = tmp_path / "copy"
         store.checkpoint(copy)
         log.commit(write("k"))
-        if damage == "empty":
+        if corruption == "empty":
             shutil.rmtree(copy)
             copy.mkdir()
-        elif damage == "no manifest":
+        elif corruption == "no manifest":
             next(copy.glob("MANIFEST-*")).unlink()
         else:
             for table in copy.glob("*.sst"):

@@ -54,7 +54,7 @@ def test_a_view_does_not_see_what_is_committed_after_it(store, writer):
         check_chain(view)
 
 
-def test_the_past_is_read_by_commit_ts(store, writer):
+def test_earlier_state_is_read_by_commit_ts(store, writer):
     store.commit(writer.submit(write("k", b"1")))
     store.commit(writer.submit(delete("k")), writer.submit(write("j")))
     store.commit(writer.submit(write("k", b"3")))

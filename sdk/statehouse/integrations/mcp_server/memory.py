@@ -138,12 +138,12 @@ class Memory:
 
         async with self._lock:
             change = (await self._client.transact(delete, actor="mcp")).commit_ts
-        outcome = f"deleted; history keeps its values, and undo of {change} brings it back"
+        outcome = f"deleted; history keeps its values, and undoing {change} restores it"
         if erase:
             await finish_erasures(self._client, self._agent_id, actor="mcp")
-            outcome = "erased, also from history; no undo brings it back; backups stay"
+            outcome = "erased, also from history; this cannot be undone; backups are not affected"
             if key in past_holders:
-                outcome += "; so do its key and early reasons, which were stored unerasably"
+                outcome += "; its key and earlier reasons remain, because they are commit metadata"
         return {"key": key, "change": change, "outcome": outcome}
 
     async def history(self, key: str = "", limit: int = 20) -> list[dict[str, Any]]:

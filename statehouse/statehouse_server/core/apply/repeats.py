@@ -1,7 +1,7 @@
-"""Rebuilds the result of a committed op id from its event, if a retry matches that event.
+"""Rebuilds the result of a committed request from its event, if a retry matches that event.
 
 Values are compared by digest, which needs the salt in the record. If the record was erased, the
-rest of the request decides.
+rest of the request is compared without it.
 """
 
 from __future__ import annotations

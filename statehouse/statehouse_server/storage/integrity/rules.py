@@ -44,12 +44,12 @@ class Rules:
 
     @cached_property
     def is_any(self) -> bool:
-        """Whether there ever was a rule."""
+        """Whether any rule was ever set."""
         namespaces = self._rows.forward(Table.NAMESPACES, b"", b"")
         return any(self._of(namespace) for namespace, _ in namespaces)
 
     def may_trim(self, record: bytes) -> bool:
-        """Whether there ever was a rule for the key of a record."""
+        """Whether any rule ever covered the key of a record."""
         key = record[:-SUFFIX_BYTES]
         if self._has_rule(key):
             return True

@@ -103,7 +103,7 @@ class Verification:
         dense -= {segment.agent for segment in segments if segment.since}
         return self._by_sums(walk, ranges, dense)
 
-    # -- Events against the chain
+    # -- Checking events against the hash chain
 
     def _chain(self, after: int, last: int, head: bytes) -> Iterator[Match]:
         """Yields all events up to the first that breaks the chain."""
@@ -183,7 +183,7 @@ class Verification:
         elif compacted.previous_hash != chain_hash:
             raise _MismatchError(f"the trimmed events do not follow commit_ts {commit_ts}")
 
-    # -- Records against events: by sums
+    # -- Checking records against events: fast path, by multiset hashes
 
     def _by_sums(
         self,
@@ -258,7 +258,7 @@ class Verification:
                 if first <= key[-SUFFIX_BYTES:] < end:
                     yield key, row
 
-    # -- Records against events: one by one
+    # -- Checking records against events: slow path, by lookups
 
     def _one_by_one(
         self, walk: Iterator[Match], ranges: _Ranges | None = None

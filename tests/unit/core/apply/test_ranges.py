@@ -59,7 +59,7 @@ def test_overwrites_and_deletes_conflict(store, writer, operation):
 
 
 @pytest.mark.parametrize(
-    ("one", "within"),
+    ("key_range", "within"),
     [
         (read_range("job/"), {"job/", "job/1", "job/2", "job/3", "job/4"}),
         (read_range(""), set(KEYS)),
@@ -74,12 +74,12 @@ def test_overwrites_and_deletes_conflict(store, writer, operation):
         (read_range("job/", namespace="n"), set()),
     ],
 )
-def test_only_the_range_that_was_read_conflicts(one, within):
+def test_only_the_range_that_was_read_conflicts(key_range, within):
     conflicts = set()
     for key in KEYS:
         store, writer = MemoryStore(), Writer()
         apply(store, writer.submit(write(key)))
-        if not commits(store, writer, one):
+        if not commits(store, writer, key_range):
             conflicts.add(key)
     assert conflicts == within
 

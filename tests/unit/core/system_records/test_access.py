@@ -23,7 +23,7 @@ from tests.oracle.writing import Writer, group, mark, transaction, write
 
 LASTING, ENDING = Token("t1", "a" * 64), Token("t2", "b" * 64, 9)
 ADMIN = User("root", ("admin",), (LASTING,))
-MARKS = [
+SYSTEM_RECORDS = [
     ADMIN,
     User("ada"),
     User("ada", ("reader", "writer"), (LASTING, ENDING)),
@@ -55,20 +55,20 @@ class Cluster:
         return result.message
 
 
-@pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_users_and_roles_round_trip(one):
-    operation = mark(one)
+@pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
+def test_users_and_roles_round_trip(change):
+    operation = mark(change)
     assert (
         system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
         )
-        == one
+        == change
     )
     assert system_records.fault_of(transaction(operation, sequence=1)) is None
 
 
 @pytest.mark.parametrize(
-    ("one", "fault"),
+    ("change", "fault"),
     [
         (User("a b"), "no valid name"),
         (User("node/n1"), "no valid name"),
@@ -91,8 +91,8 @@ def test_users_and_roles_round_trip(one):
     ],
     ids=repr,
 )
-def test_invalid_record_is_rejected(one, fault):
-    assert fault in Cluster(ADMIN).rejection(one)
+def test_invalid_record_is_rejected(change, fault):
+    assert fault in Cluster(ADMIN).rejection(change)
 
 
 def test_access_records_are_allowed_only_in_their_namespace():

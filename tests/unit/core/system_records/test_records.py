@@ -23,7 +23,7 @@ from tests.oracle.writing import (
     write,
 )
 
-MARKS = [
+SYSTEM_RECORDS = [
     Label("before-refund", 7),
     Label("é \U0001f600", 2**63),
     Label("gone", 0),
@@ -35,14 +35,14 @@ MARKS = [
 ]
 
 
-@pytest.mark.parametrize("one", MARKS, ids=repr)
-def test_system_record_round_trips(one):
-    operation = mark(one)
+@pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
+def test_system_record_round_trips(change):
+    operation = mark(change)
     assert (
         system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
         )
-        == one
+        == change
     )
     assert system_records.is_system_record(operation.agent_id, operation.key)
     assert system_records.fault_of(transaction(operation, sequence=1)) is None
@@ -95,11 +95,11 @@ ODD = [
 ]
 
 
-@pytest.mark.parametrize(("made", "says"), ODD, ids=repr)
-def test_malformed_system_record_is_reported(made, says):
-    with pytest.raises(ValueError, match=says):
-        system_records.decode_system_record(made.agent_id, made.key, made.kind, made.value)
-    assert says in system_records.fault_of(transaction(write("k"), made, sequence=1))
+@pytest.mark.parametrize(("record", "expected"), ODD, ids=repr)
+def test_malformed_system_record_is_reported(record, expected):
+    with pytest.raises(ValueError, match=expected):
+        system_records.decode_system_record(record.agent_id, record.key, record.kind, record.value)
+    assert expected in system_records.fault_of(transaction(write("k"), record, sequence=1))
 
 
 def test_fork_must_be_the_only_operation():

@@ -27,7 +27,7 @@ def server():
 
 @pytest.fixture
 def with_graph(server, agent_id):
-    """Runs `use(graph)` on an event loop of its own."""
+    """Runs `use(graph)` on a new event loop."""
 
     async def run(use):
         async with AsyncStatehouse(server.url) as client:
@@ -115,7 +115,7 @@ def test_the_file_of_the_reference_server_is_imported(
     assert found == {"entities": odd[:1], "relations": [knows]}
 
 
-def test_nothing_of_a_corrupt_file_is_imported(with_graph):
+def test_corrupt_file_imports_nothing(with_graph):
     async def use(graph):
         good = json.dumps({"type": "entity", **ADA})
         for bad in ("{", "[]", '{"type": "entity", "name": "x"}', good.replace('["', '[1, "')):
@@ -147,7 +147,7 @@ async def create(graph):
 
 
 @pytest.mark.parametrize("deleted_before", [False, True])
-def test_erasing_an_entity_leaves_nothing_of_it(statehouse, deleted_before):
+def test_erasing_an_entity_leaves_no_trace(statehouse, deleted_before):
     with_client(create)
     if deleted_before:
         with_client(lambda graph: graph.delete_entities(["Ada"]))

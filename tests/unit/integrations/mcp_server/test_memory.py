@@ -23,7 +23,7 @@ def server():
 
 @pytest.fixture
 def with_memory(server, agent_id):
-    """Runs `use(memory)` on an event loop of its own."""
+    """Runs `use(memory)` on a new event loop."""
 
     async def run(use):
         async with AsyncStatehouse(server.url) as client:

@@ -92,11 +92,11 @@ def test_unknown_format_is_rejected(used, path):
 def test_every_flipped_bit_is_rejected(used, path):
     used.mark_durable(12)
     file = path / "current.json"
-    whole = file.read_bytes()
-    for place in range(len(whole) * 8):
-        broken = bytearray(whole)
-        broken[place // 8] ^= 1 << place % 8
-        file.write_bytes(broken)
+    original = file.read_bytes()
+    for bit in range(len(original) * 8):
+        corrupt = bytearray(original)
+        corrupt[bit // 8] ^= 1 << bit % 8
+        file.write_bytes(corrupt)
         with pytest.raises(StoreOpenError, match=r"current\.json"):
             StoreDirectory(path)
         assert used.database.exists()
@@ -111,7 +111,7 @@ tempfile.tempdir = sys.argv[1]
 from statehouse_server.storage.files.directory import TemporaryDirectory
 home = TemporaryDirectory()
 (home.path / "file").write_text("x")
-(home.path / "folder").mkdir()
+(home.path / "subdirectory").mkdir()
 print(home.path, flush=True)
 time.sleep(60)
 """
@@ -124,8 +124,8 @@ def _temporary_files_here(monkeypatch, tmp_path):
 
 def test_temporary_directory_exists_until_removed():
     home = TemporaryDirectory()
-    (home.path / "folder").mkdir()
-    (home.path / "folder" / "file").write_text("x")
+    (home.path / "subdirectory").mkdir()
+    (home.path / "subdirectory" / "file").write_text("x")
     (home.path / "file").write_text("x")
     assert home.path.stat().st_mode & 0o077 == 0
     home.remove()
@@ -179,6 +179,6 @@ def test_symlinks_are_never_followed(tmp_path):
 def test_unrelated_files_are_kept(tmp_path):
     other = tmp_path / "statehouse-memory-y"
     other.mkdir()
-    (other / "somebody's").write_text("x")
+    (other / "unrelated").write_text("x")
     TemporaryDirectory().remove()
     assert other.exists()

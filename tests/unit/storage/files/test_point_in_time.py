@@ -315,12 +315,12 @@ def make_trimmed_history(directory, random):
 
 
 @contextmanager
-def rewound(folder, at):
+def rewound(directory, at):
     """Opens a rewound copy of the store."""
-    (source,) = (folder / "state").glob("db-*")
-    copy = shutil.copytree(source, folder / f"copy-{at}")
+    (source,) = (directory / "state").glob("db-*")
+    copy = shutil.copytree(source, directory / f"copy-{at}")
     rewind(copy, at)
-    restored = OnRocksDB(folder / f"restored-{at}")
+    restored = OnRocksDB(directory / f"restored-{at}")
     try:
         restored.store.install(copy)
         restored.rows = restored.store._database

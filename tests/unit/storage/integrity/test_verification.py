@@ -72,8 +72,8 @@ def test_invalid_arguments_are_rejected(store):
 
 def test_altered_event_is_reported(store):
     row = store.rows.get(Table.EVENTS, u64(3))
-    for place in (0, 40, len(row) - 1):
-        changed = row[:place] + bytes([row[place] ^ 1]) + row[place + 1 :]
+    for offset in (0, 40, len(row) - 1):
+        changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
         store.rows.write([(Table.EVENTS, u64(3), changed)], [])
         with store.view() as view:
             actual = last(view.verify())
@@ -81,7 +81,7 @@ def test_altered_event_is_reported(store):
             assert actual.chain_hash == view.chain_hash_at(2)
             assert "commit_ts 3 has the wrong hash" in actual.fault
             assert of_agent(view, "a").bad_commit_ts == of_agent(view, "b").bad_commit_ts == 3
-            assert not last(view.verify(after=3)).fault or place < 32
+            assert not last(view.verify(after=3)).fault or offset < 32
 
 
 def test_rewritten_event_breaks_the_link_to_the_next(store):
@@ -136,11 +136,11 @@ def test_values_are_checked_in_an_incremental_verification(store):
         assert not last(view.verify(after=3)).fault
 
 
-@pytest.mark.parametrize("place", [0, 8])
-def test_record_with_wrong_kind_or_time_is_reported(store, place):
+@pytest.mark.parametrize("offset", [0, 8])
+def test_record_with_wrong_kind_or_time_is_reported(store, offset):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
-    changed = row[:place] + bytes([row[place] ^ 1]) + row[place + 1 :]
+    changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
     store.rows.write([(Table.RECORDS, key, changed)], [])
     with store.view() as view:
         actual = last(view.verify())
@@ -186,7 +186,7 @@ def test_a_record_without_an_event_is_found(store):
         assert not of_agent(view, "f").fault
 
 
-@pytest.mark.parametrize("event", [None, b"\x00" * 40], ids=["lost", "damaged"])
+@pytest.mark.parametrize("event", [None, b"\x00" * 40], ids=["lost", "corrupt"])
 def test_a_stray_record_is_found_when_the_event_it_names_cannot_be_read(store, event):
     row = store.rows.get(Table.RECORDS, record_key(latest_key("default", "a", "k"), 3, 2))
     stray = record_key(latest_key("default", "a", "k"), 5, 3)
@@ -279,11 +279,11 @@ def test_every_changed_byte_and_every_lost_row_is_found(everything_there_is):
         assert not last(view.verify()).fault
     for table in (Table.EVENTS, Table.RECORDS):
         for key, row in list(store.rows.tables[table].items()):
-            for place in range(len(row)):
-                changed = row[:place] + bytes([row[place] ^ 4]) + row[place + 1 :]
+            for offset in range(len(row)):
+                changed = row[:offset] + bytes([row[offset] ^ 4]) + row[offset + 1 :]
                 store.rows.write([(table, key, changed)], [])
                 with store.view() as view:
-                    assert last(view.verify()).fault, (table, key, place)
+                    assert last(view.verify()).fault, (table, key, offset)
             store.rows.write([], [(table, key)])
             with store.view() as view:
                 assert last(view.verify()).fault, (table, key)
