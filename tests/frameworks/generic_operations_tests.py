@@ -328,7 +328,7 @@ async def test_an_erased_message_is_skipped_or_a_typed_error(client, kind, erase
 
 
 @pytest.mark.parametrize("kind", [*ALL, OpenAIPop])
-async def test_erase_on_delete_leaves_no_content_and_spares_other_data(statehouse, client, kind):
+async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse, client, kind):
     driver, other = kind(client, "s", erase_on_delete=True), kind(client, "s2")
     await driver.delete()
     await other.add("kept")

@@ -13,15 +13,15 @@ from statehouse_server.core.model import Action, Kind, OperationResult
 def outcomes(model, created):
     """(operation as written or None if skipped, its result or None) of each, or a Reason."""
     actual = []
-    for place, operation in enumerate(created.operations):
+    for position, operation in enumerate(created.operations):
         name = (operation.namespace, operation.agent_id, operation.key)
         earlier = [written for written, _ in actual if written is not None]
         outcome = operation, None
         if operation.action == Action.APPEND:
-            places = range(place, 99)
-            keys = [f"{name[2]}{model.commit_ts + 1:016}-{number:04}" for number in places]
+            suffixes = range(position, 99)
+            keys = [f"{name[2]}{model.commit_ts + 1:016}-{number:04}" for number in suffixes]
             key = next(key for key in keys if not _there(model, (*name[:2], key), earlier)[0])
-            outcome = structs.replace(operation, key=key), OperationResult(place, key=key)
+            outcome = structs.replace(operation, key=key), OperationResult(position, key=key)
         if (
             name[2].startswith(system_records.LABEL)
             and operation.value == b"%d" % system_records.OWN_COMMIT
@@ -29,14 +29,14 @@ def outcomes(model, created):
             outcome = structs.replace(operation, value=b"%d" % (model.commit_ts + 1)), None
         kind, value = _there(model, name, earlier)
         if operation.action == Action.CREATE and kind != Kind.TOMBSTONE:
-            outcome = None, OperationResult(place, skipped=True)
+            outcome = None, OperationResult(position, skipped=True)
         if operation.action == Action.ADD:
             before = 0 if kind == Kind.TOMBSTONE else _number(kind, value)
             total = None if before is None else before + int(operation.value)
             if total is None or abs(total * 2 + 1) > 2**64:
                 return Reason.NOT_A_NUMBER
             written = structs.replace(operation, kind=Kind.JSON.value, value=b"%d" % total)
-            outcome = written, OperationResult(place, number=total)
+            outcome = written, OperationResult(position, number=total)
         actual.append(outcome)
     return actual
 
@@ -47,8 +47,8 @@ def same_request(created, again, results):
 
     def kept(transaction):
         operations = [
-            structs.replace(result, kind=0, value=b"") if place in skipped else result
-            for place, result in enumerate(transaction.operations)
+            structs.replace(result, kind=0, value=b"") if position in skipped else result
+            for position, result in enumerate(transaction.operations)
         ]
         return structs.replace(transaction, operations=tuple(operations))
 

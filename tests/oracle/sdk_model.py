@@ -62,8 +62,8 @@ class SdkModel(Model):
 
     def _track_ttls(self, operations, committed):
         results = {result.index: result for result in committed.results}
-        for place, operation in enumerate(operations):
-            result = results.get(place)
+        for position, operation in enumerate(operations):
+            result = results.get(position)
             if not (result and result.skipped):
                 write = operation.agent_id, (result and result.key) or operation.key, self.commit_ts
                 (self.with_ttl.add if operation.ttl_us else self.with_ttl.discard)(write)

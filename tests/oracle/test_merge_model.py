@@ -70,7 +70,7 @@ class History:
             name = self.random.choice([*self.agents])
             await self.client.remove_agent(name)
             del self.agents[name]
-            self.past = {place: agent for place, agent in self.past.items() if place[0] != name}
+            self.past = {point: agent for point, agent in self.past.items() if point[0] != name}
 
     async def merge(self):
         if len(self.agents) < 2:

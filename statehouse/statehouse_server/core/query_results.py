@@ -21,7 +21,7 @@ class ActiveAgent(Struct, frozen=True, gc=False):
     last: Event
     """The last event, with only the operations on this agent or folder, and no values."""
     agents: int = 0
-    """For a folder, the number of agents counted in it. 0 for an agent, which sets the rest."""
+    """For a folder, the number of agents counted. 0 for an agent; only agents set the rest."""
     is_live: bool = True
     """Whether any of its keys holds a value."""
     events: int = 0

@@ -162,7 +162,7 @@ async def _copy_sessions(database: Database, table: str) -> Counts:
     from statehouse.integrations.importers.openai_agents import copy_session, session_ids
 
     counts = Counts()
-    # Two imports at once would each add what the other one does.
+    # Two concurrent imports would both add the same items.
     async with AsyncStatehouse() as client, client.lease("statehouse-import", "openai-agents"):
         with _with_progress(session_ids(database, table)) as sessions:
             for session_id in sessions:

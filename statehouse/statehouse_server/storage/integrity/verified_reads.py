@@ -113,7 +113,7 @@ class ReadVerifier:
     def _are_recent(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
     ) -> bool:
-        """Whether the agent's last few events verify these keys, making a full check needless."""
+        """Whether the agent's last few events verify these keys, without a full check."""
         listed: dict[bytes, Latest] = {}
         for name in keys:
             key = latest_key(*agent, name)

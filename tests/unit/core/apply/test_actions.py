@@ -78,9 +78,9 @@ class TestAppends:
         assert history.value(taken) == b"0"
 
     def test_append_conflicts_when_all_slots_are_taken(self, history):
-        places = [write(f"l/0000000000000011-{place:04}") for place in range(10_000)]
-        for start in range(0, len(places), 1000):
-            history.commit(*places[start : start + 1000])
+        existing = [write(f"l/0000000000000011-{index:04}") for index in range(10_000)]
+        for start in range(0, len(existing), 1000):
+            history.commit(*existing[start : start + 1000])
         rejected = history.commit(append("l/"))
         assert (rejected.reason, rejected.conflicts) == (Reason.CONFLICT, ())
         assert "retry the append" in rejected.message

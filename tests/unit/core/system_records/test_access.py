@@ -21,12 +21,12 @@ from statehouse_server.core.system_records.access import (
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, mark, transaction, write
 
-LASTING, ENDING = Token("t1", "a" * 64), Token("t2", "b" * 64, 9)
-ADMIN = User("root", ("admin",), (LASTING,))
+PERMANENT, EXPIRING = Token("t1", "a" * 64), Token("t2", "b" * 64, 9)
+ADMIN = User("root", ("admin",), (PERMANENT,))
 SYSTEM_RECORDS = [
     ADMIN,
     User("ada"),
-    User("ada", ("reader", "writer"), (LASTING, ENDING)),
+    User("ada", ("reader", "writer"), (PERMANENT, EXPIRING)),
     User("ada", deleted=True),
     Role("billing", (Grant(("read", "write"), "default", "billing-"), Grant(("read",)))),
     Role("billing", deleted=True),
@@ -76,7 +76,7 @@ def test_users_and_roles_round_trip(change):
         (User("a", ("writer", "reader")), "sorted by name"),
         (User("a", ("reader", "reader")), "each role once"),
         (User("a", (), (Token("t", "secret"),)), "is invalid"),
-        (User("a", (), (LASTING, LASTING)), "a duplicate token"),
+        (User("a", (), (PERMANENT, PERMANENT)), "a duplicate token"),
         (Role("admin", (Grant(("read",)),)), "built in"),
         (Role("r"), "0 grants"),
         (Role("r", (Grant(("own",), "n"),)), "one or more verbs from read"),
@@ -139,9 +139,9 @@ def test_two_admins_cannot_be_removed_in_one_transaction():
 
 def test_last_permanent_admin_token_cannot_be_removed_or_made_to_expire():
     cluster = Cluster(ADMIN)
-    for tokens in ((), (ENDING,)):
+    for tokens in ((), (EXPIRING,)):
         assert "a non-expiring token" in cluster.rejection(User("root", ("admin",), tokens))
-    cluster.set(User("root", ("admin",), (ENDING, Token("t3", "c" * 64))))
+    cluster.set(User("root", ("admin",), (EXPIRING, Token("t3", "c" * 64))))
     assert cluster.store.head.access[1:] == (1, 1)
 
 

@@ -38,7 +38,7 @@ def flush(database):
 
 
 def records(content):
-    return [place for place in range(len(content)) if manifest._is_record(content, place)]
+    return [offset for offset in range(len(content)) if manifest._is_record(content, offset)]
 
 
 def test_intact_manifest_is_complete(file):
@@ -81,9 +81,9 @@ def test_every_flip_before_the_last_record_is_corruption(file):
     content = file.read_bytes()
     last = records(content)[-1]
     random = Random(1)
-    for place in random.sample(range(last), 200):
+    for offset in random.sample(range(last), 200):
         broken = bytearray(content)
-        broken[place] ^= 1 << random.randrange(8)
+        broken[offset] ^= 1 << random.randrange(8)
         file.write_bytes(broken)
         with pytest.raises(StoreOpenError, match=r"MANIFEST-\d+ is corrupt"):
             manifest_is_complete(file.parent)

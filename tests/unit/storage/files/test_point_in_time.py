@@ -83,14 +83,14 @@ def rows(database):
     actual[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
     expiries = [(key, key[8:], row) for key, row in database.forward(Table.EXPIRIES, b"", b"")]
     actual[Table.EXPIRIES] = {
-        place for place, key, row in expiries if is_alive(key) and u64(latest[key]) == row
+        row_key for row_key, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
     needed = [
-        (place, place[len(agent_of(place)) + 8 :], row)
-        for place, row in database.forward(Table.PINS, b"", b"")
+        (row_key, row_key[len(agent_of(row_key)) + 8 :], row)
+        for row_key, row in database.forward(Table.PINS, b"", b"")
     ]
     actual[Table.PINS] = {
-        place for place, key, row in needed if is_alive(key) and u64(latest[key]) == row
+        row_key for row_key, key, row in needed if is_alive(key) and u64(latest[key]) == row
     }
     return actual
 
