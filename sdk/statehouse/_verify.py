@@ -76,11 +76,11 @@ _LEAST: Final = b"\x98"
 def body_of(data: bytes) -> Body:
     """Decodes the canonical bytes of an event; raises BodyError."""
     if data[:1] not in _FORMATS:
-        raise BodyError(f"an event of unknown format {data[:1].hex() or 'none'}")
+        raise BodyError(f"unknown event format {data[:1].hex() or 'none'}")
     try:
         return _BODIES.decode(data[1:])
     except (ValueError, RecursionError) as error:
-        raise BodyError(f"the bytes of an event are malformed: {error}") from None
+        raise BodyError(f"malformed event body: {error}") from None
 
 
 def begins(data: bytes, commit_ts: int) -> bool:
@@ -125,9 +125,9 @@ class Chain:
             expected = f"commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
             return f"it follows {previous_hash.hex()}, and {expected}"
         if _hash(previous_hash, body) != its_hash:
-            return f"its hash {its_hash.hex()} is not that of its bytes"
+            return f"its hash {its_hash.hex()} does not match its body"
         if not begins(body, commit_ts):
-            return f"its bytes are not those of commit_ts {commit_ts}"
+            return f"its body does not belong to commit_ts {commit_ts}"
         self.commit_ts, self.chain_hash = commit_ts, its_hash
         return None
 
@@ -185,18 +185,21 @@ def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
     if proof is None:
         return "it has no proof; replay with_proof=True"
     if _hash(proof.previous_hash, proof.body) != event.hash:
-        return f"its hash {event.hash.hex()} is not that of its bytes"
+        return f"its hash {event.hash.hex()} does not match its body"
     try:
         body = body_of(proof.body)
     except BodyError as error:
         return str(error)
     told_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
     if (body.commit_ts, body.committed_at_us) != (event.commit_ts, told_at_us):
-        return f"its bytes are those of commit_ts {body.commit_ts} at {body.committed_at_us} us"
+        return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
     if (body.txn_id, body.metadata) != (event.txn_id, _as_written(event.metadata)):
         return "its transaction id or metadata is not what was committed"
     if whole and len(event.operations) != len(body.operations):
-        return f"it tells of {len(event.operations)} operations, and made {len(body.operations)}"
+        return (
+            f"it reports {len(event.operations)} operations, but its body has"
+            f" {len(body.operations)}"
+        )
     return _operations_fault(event, proof, body)
 
 
@@ -221,7 +224,7 @@ def _order_fault(
     event: ReplayEvent, through: int, chain_hash: bytes, *, first: bool, whole: bool
 ) -> str | None:
     if event.commit_ts <= through:
-        return f"it stands after commit_ts {through}"
+        return f"it is out of order, after commit_ts {through}"
     follows = event.commit_ts == through + 1
     if event.proof is not None and event.proof.trimmed_from:
         # Trimming may have gone on since the event before was read.
@@ -236,7 +239,7 @@ def _order_fault(
     known = follows and (not first or event.commit_ts == 1)
     if known and event.proof is not None and event.proof.previous_hash != chain_hash:
         follows_hash = event.proof.previous_hash.hex()
-        return f"it follows {follows_hash}, and the one before is {chain_hash.hex()}"
+        return f"it follows {follows_hash}, but the previous event's hash is {chain_hash.hex()}"
     return None
 
 
@@ -246,7 +249,7 @@ def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
         for operation, word in zip(body.operations, body.words(), strict=False)
     }
     if not len(proof.stored) == len(event.operations) == len(proof.salts or event.operations):
-        return "its proof is of other operations"
+        return "its proof belongs to other operations"
     salts = proof.salts or (b"",) * len(event.operations)
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
         written = _as_recorded(operation, stored, salt)

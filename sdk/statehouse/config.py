@@ -79,7 +79,7 @@ def resolve(
         known = _with_token(known, environment)
     if namespace is not None and not (namespace and isinstance(namespace, str)):
         # Such as the port of Statehouse("localhost", 50051).
-        raise InvalidRequestError(f"namespace is {namespace!r}; give a name, or leave it out")
+        raise InvalidRequestError(f"namespace is {namespace!r}; pass a name, or omit it")
     return ClientConfig(
         endpoints=_endpoints(
             environment.get("STATEHOUSE_URL") or known_url if url is None or url == "" else url
@@ -93,7 +93,7 @@ def resolve(
 
 def _is_on(setting: str | None) -> bool:
     if setting not in (None, "", "0", "1"):
-        raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; give 1 or 0")
+        raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; use 1 or 0")
     return setting == "1"
 
 
@@ -112,13 +112,13 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
         raise InvalidRequestError(f"credentials {file}: {error.strerror}") from None
     except (KeyError, ValueError) as error:
         raise InvalidRequestError(
-            f"credentials {file} lack {error}; give a file that `statehousectl token "
-            "create` or `statehousectl cert` made"
+            f"credentials file {file} lacks {error}; use a file created by `statehousectl token"
+            " create` or `statehousectl cert`"
             if isinstance(error, KeyError)
-            else f"credentials {file} are no TOML: {error}"
+            else f"credentials file {file} is not valid TOML: {error}"
         ) from None
     if not all(isinstance(text, str) for text in texts):
-        raise InvalidRequestError(f"credentials {file}: only texts stand there")
+        raise InvalidRequestError(f"credentials file {file}: all values must be strings")
     url, ca, certificate, key, token = texts
     return url, Credentials(ca, certificate, key, token, path, changed)
 
@@ -146,13 +146,13 @@ def _with_token(known: Credentials | None, environment: Mapping[str, str]) -> Cr
             with open(ca, encoding="ascii") as opened:
                 ca = opened.read()
         except (OSError, UnicodeError) as error:
-            reason = getattr(error, "strerror", "it is no text")
+            reason = getattr(error, "strerror", "it is not a text file")
             raise InvalidRequestError(f"STATEHOUSE_CA: {ca!r:.80}: {reason}") from None
     ca = ca or (known.ca if known else "")
     if not ca:
         raise InvalidRequestError(
-            "STATEHOUSE_TOKEN is set, but a token is only sent encrypted: set STATEHOUSE_CA to the "
-            "certificate of the cluster's authority, ca.crt"
+            "STATEHOUSE_TOKEN is set, but tokens require TLS: set STATEHOUSE_CA to the cluster's"
+            " CA certificate, ca.crt"
         )
     return Credentials(ca, token=environment["STATEHOUSE_TOKEN"])
 
@@ -160,17 +160,17 @@ def _with_token(known: Credentials | None, environment: Mapping[str, str]) -> Cr
 def _endpoints(url: str | Sequence[str]) -> tuple[str, ...]:
     parts = url.split(",") if isinstance(url, str) else url
     if not isinstance(parts, Sequence) or not all(isinstance(part, str) for part in parts):
-        raise InvalidRequestError(f"url is {url!r:.60}; give host:port, or several of them")
+        raise InvalidRequestError(f"url is {url!r:.60}; use host:port, or a list of them")
     endpoints = tuple(dict.fromkeys(_endpoint(part.strip()) for part in parts if part.strip()))
     if not endpoints:
-        raise InvalidRequestError(f"url {url!r} names no endpoint; give host:port")
+        raise InvalidRequestError(f"url {url!r} has no endpoint; use host:port")
     return endpoints
 
 
 def _endpoint(text: str) -> str:
     """``host:port``; the port may be left out, an IPv6 host stands in brackets."""
     if "/" in text:
-        raise InvalidRequestError(f"url {text!r} has a scheme or a path; give plain host:port")
+        raise InvalidRequestError(f"url {text!r} has a scheme or a path; use plain host:port")
     if text.startswith("["):
         host, bracket, rest = text.partition("]")
         host, port = host + bracket, rest.removeprefix(":")
@@ -190,5 +190,5 @@ def _timeout_s(argument: float | timedelta | None, setting: str | None) -> float
     except (TypeError, ValueError, OverflowError):
         timeout_s = math.nan
     if not (math.isfinite(timeout_s) and timeout_s > 0):
-        raise InvalidRequestError(f"{source} is {given!r}; give a positive number of seconds")
+        raise InvalidRequestError(f"{source} is {given!r}; use a positive number of seconds")
     return min(timeout_s, WAIT_S_MAX)

@@ -65,21 +65,21 @@ MANAGED_KEYS: Final = (
     ),
     # A conversation is valid at every commit, but not as a mix of two.
     ManagedKeys(
-        owner="a session of the OpenAI Agents SDK",
+        owner="an OpenAI Agents SDK session",
         agents=r"openai-agents/.*",
         keys=r"(item|part)/.*",
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the session's pop_item/add_items",
     ),
     ManagedKeys(
-        owner="a session of Google ADK",
+        owner="a Google ADK session",
         agents=r"google-adk/[^/]*/[^/]*/[^/]*",
         keys=r"session|(digest|event|part|state|stored)/.*",
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or append an event with a state_delta",
     ),
     ManagedKeys(
-        owner="a session of the Claude Agent SDK",
+        owner="a Claude Agent SDK session",
         agents=r"claude/[^/]*/[^/]*",
         keys=r"summary|(entry|part|subpath|uuid)/.*",
         allowed=_WHOLE_AGENT,
@@ -87,7 +87,7 @@ MANAGED_KEYS: Final = (
     ),
     # Its agent may have any name. A save that adds messages writes to a line.
     ManagedKeys(
-        owner="a conversation of Pydantic AI",
+        owner="a Pydantic AI conversation",
         keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
@@ -177,7 +177,7 @@ def check_erasable_before(
         checkpoint = "/".join(write.key.removeprefix(PENDING_WRITES).split("/")[:2])
         if write.commit_ts < before and checkpoint in kept:
             raise ManagedKeyError(
-                f"before={before} lies inside a run of the LangGraph thread {agent_id!r}: a"
+                f"before={before} is inside a run of the LangGraph thread {agent_id!r}: a"
                 f" checkpoint would lose the pending write of commit {write.commit_ts}; nothing was"
                 " erased. Instead: choose a point between two runs, or prune the thread with"
                 " erase_on_delete=True"

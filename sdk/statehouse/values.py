@@ -80,7 +80,7 @@ def typed(text: str) -> JsonValue:
 def _without_repeats(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
-        raise ValueError("an object names a field twice")
+        raise ValueError("an object has a duplicate key")
     return fields
 
 
@@ -98,16 +98,16 @@ def encode(value: Any) -> Encoded:
         data = _PLAIN_ENCODER.encode(value) if is_plain else _ENCODER.encode(value).encode()
     except UnicodeEncodeError:
         place = next(filter(_holds_surrogate, _places(value)), _Place(value))
-        what = "holds half of a surrogate pair, which is not text; repair it or store bytes"
+        what = "contains an unpaired surrogate, which is not valid Unicode; fix it or store bytes"
         raise _offence(place, what) from None
     except RecursionError:
         raise InvalidValueError(
-            "$: cannot be encoded this deep in the program's own calls; store it from a shallower"
-            " place, or nest it less"
+            "$: encoding exceeded the recursion limit; call from a shallower stack, or reduce"
+            " the value's nesting"
         ) from None
     except ValueError as error:
         # This interpreter is set to write fewer digits than INTEGER_DIGITS_MAX.
-        raise InvalidValueError(f"$: cannot be written as JSON: {error}") from None
+        raise InvalidValueError(f"$: cannot be encoded as JSON: {error}") from None
     return _bounded(Encoded(data, True))
 
 
@@ -224,18 +224,18 @@ def _check(value: Any) -> None:
         elif isinstance(part, dict | list | tuple):
             _check_container(place)
         elif isinstance(part, _RAW):
-            what = "bytes can be a whole value, not a part of JSON; encode them as text (base64)"
+            what = "bytes can only be the entire value, not part of JSON; encode them as base64"
             raise _offence(place, what)
         else:
             kind = f"{type(part).__module__}.{type(part).__qualname__}"
-            what = "turn it into dict, list, str, int, float, bool or None"
+            what = "convert it to dict, list, str, int, float, bool or None"
             raise _offence(place, f"{kind} is not a JSON type; {what}")
 
 
 def _check_container(place: _Place) -> None:
     for key in place.part if isinstance(place.part, dict) else ():
         if not isinstance(key, str):
-            raise _offence(place, f"has the key {key!r:.60}; keys of an object are strings")
+            raise _offence(place, f"has the key {key!r:.60}; object keys must be strings")
     if place.depth < JSON_DEPTH_MAX:
         return
     seen: set[int] = set()

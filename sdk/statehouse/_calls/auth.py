@@ -27,9 +27,11 @@ async def set_role(session: Session, tx: BaseTransaction, role: RoleChange) -> i
     if role.deleted:
         found = await access(session)
         if not any(one.name == role.name and one.commit_ts for one in found.roles):
-            raise errors.NotFoundError(f"there is no role {role.name!r} to remove")
+            raise errors.NotFoundError(f"role {role.name!r} does not exist")
     tx._mark("", role)
-    return await committed(session, tx, f"the change of role {role.name!r}", "look at it")
+    return await committed(
+        session, tx, f"the change of role {role.name!r}", "check auth.describe()"
+    )
 
 
 async def change_user(
@@ -51,10 +53,12 @@ async def change_user(
         tx = begin()
         tx._mark("", change(user), if_version=user.version if user else last_version)
         try:
-            return await committed(session, tx, f"the change of user {name!r}", "look at it")
+            return await committed(
+                session, tx, f"the change of user {name!r}", "check auth.describe()"
+            )
         except errors.ConflictError as error:
             last_version = max((one.actual_version for one in error.conflicts), default=0)
-    raise errors.ConflictError(f"others change user {name!r} all the time; nothing was written")
+    raise errors.ConflictError(f"user {name!r} kept changing concurrently; nothing was written")
 
 
 async def owner_of(session: Session, token_id: str) -> str:

@@ -77,7 +77,7 @@ async def health(session: Session) -> str:
                 return "ok"
             answered = True
             leader = node.leader_name or "no leader"
-            reasons.append(f"{address} is {node.lifecycle} and knows {leader}")
+            reasons.append(f"{address} is {node.lifecycle} and reports {leader}")
         if not answered or time.monotonic() >= deadline_s:
             raise ConnectionError(_together(reasons))
         await session.sleep(HEALTH_PAUSE_S)
@@ -112,7 +112,8 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
             session.note_failure(address, failure)
             if started and isinstance(failure.error, UnavailableError):
                 raise UnavailableError(
-                    "the addition was interrupted and may still go on: look at the cluster's status"
+                    "adding the member was interrupted and may still complete: check the cluster"
+                    " status"
                     f" ({failure.error})"
                 ) from None
             if started:

@@ -126,5 +126,5 @@ def _always_expired(failure: FailedAttempt) -> StatehouseError:
     if isinstance(cause, OutcomeUnknownError):
         cause = StatehouseError(str(cause))
     return TransactionAbortedError(
-        f"nothing was committed: the cluster refuses every new op id as too old: {cause}", cause
+        f"nothing was committed: the cluster rejects every new op id as too old: {cause}", cause
     )

@@ -118,7 +118,7 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
     if not agents:
         raise errors.AgentNotFoundError(
             f"namespace {request.namespace!r} never had an agent {request.agent_id!r}, so nothing "
-            "was erased; check their names"
+            "was erased; check the names"
         )
     return _Preview(agents[-1], agents[:-1])
 
@@ -127,10 +127,10 @@ def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
     """Rejects a key or a prefix that never existed: a typo must not look like an erasure."""
     key, prefix = request.what.key, request.what.prefix
     if (key or prefix) and not preview.own.found:
-        which = f"a key {key!r}" if key else f"a key that begins with {prefix!r}"
+        which = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
         raise errors.NotFoundError(
             f"agent {request.agent_id!r} of namespace {request.namespace!r} never had {which}, so "
-            "nothing was erased; check their names"
+            "nothing was erased; check the names"
         )
     return preview
 
@@ -166,7 +166,7 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
     tx._mark(agent_id, request.what)
     if removes:
         tx._mark(agent_id, RemovalChange())
-    advice = "erase again: that does no harm"
+    advice = "repeat the erasure, which is idempotent"
     try:
         return await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)
     except errors.AgentNotFoundError:

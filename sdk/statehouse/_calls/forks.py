@@ -21,5 +21,5 @@ async def fork(
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     tx._mark(new_agent_id, ForkChange(agent_id, point.commit_ts))
     what = f"the fork {new_agent_id!r} of {agent_id!r}"
-    forked_at = await committed(session, tx, what, f"look at lineage({new_agent_id!r})")
+    forked_at = await committed(session, tx, what, f"check lineage({new_agent_id!r})")
     return ForkPoint(new_agent_id, agent_id, point.commit_ts, forked_at)

@@ -207,8 +207,8 @@ class _ChainPosition:
             first, last = event.trimmed_from, event.commit_ts
             if first and first <= self._chain.commit_ts:
                 raise TrimmedError(
-                    f"commit {self._chain.commit_ts} is no longer kept, so its head proves nothing "
-                    f"any more: keep that of commit {last} or a later one",
+                    f"commit {self._chain.commit_ts} was trimmed, so its head can no longer be"
+                    f" verified: use the head of commit {last} or later",
                     last,
                 )
             if first:
@@ -228,8 +228,9 @@ async def verify_consistency(session: Session, old: Head, namespace: str) -> Hea
             raise
         status = await cluster.status(session, None)
         raise HistoryReplacedError(
-            f"the head is of cluster {old.cluster_id}, and this is cluster {session.cluster_id}, "
-            f"which went on from commit {status.restored_at} of {status.restored_from or 'none'}: "
+            f"the head belongs to cluster {old.cluster_id}, but this is cluster"
+            f" {session.cluster_id}, restored from commit {status.restored_at} of"
+            f" {status.restored_from or 'none'}: "
             f"{error}",
             status.restored_from,
             status.restored_at,
@@ -249,7 +250,7 @@ async def _prove_extension(session: Session, old: Head, namespace: str) -> Head:
     if chain.chain_hash != new.chain_hash:
         raise _rewritten(
             new.commit_ts,
-            f"its hash is {new.chain_hash.hex()}, but the events up to it give"
+            f"its hash is {new.chain_hash.hex()}, but the events up to it hash to"
             f" {chain.chain_hash.hex()}",
         )
     return new

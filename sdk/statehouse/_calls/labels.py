@@ -21,11 +21,11 @@ async def set_label(
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     if point.commit_ts == 0:
         raise errors.InvalidRequestError(
-            f"label {name!r} would name the empty beginning; commit something first, or name a"
-            " point from commit_ts 1 on"
+            f"label {name!r} would point to the empty state before the first commit; commit"
+            " something first, or use commit_ts 1 or later"
         )
     tx.label(agent_id, name, point.commit_ts)
-    await committed(session, tx, f"label {name!r}", "set it again: that does no harm")
+    await committed(session, tx, f"label {name!r}", "set it again, which is idempotent")
     return point.commit_ts
 
 
@@ -33,6 +33,8 @@ async def delete_label(session: Session, tx: BaseTransaction, agent_id: str, nam
     """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
     tx._mark(agent_id, LabelChange(requests.checked_own_label(name), 0))
     try:
-        return await committed(session, tx, f"the deletion of label {name!r}", "look at it")
+        return await committed(
+            session, tx, f"the deletion of label {name!r}", "check list_labels()"
+        )
     except errors.NotFoundError as error:
         raise errors.LabelNotFoundError(str(error)) from None

@@ -43,7 +43,7 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
         tx = BaseTransaction(lease.namespace, None, None)
         tx._mark(lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6)))
         try:
-            advice = "wait until it ends by itself"
+            advice = "wait until it expires"
             commit_ts = await committed(session, tx, f"taking {lease}", advice)
         except errors.LeaseHeldError:
             if time.monotonic() >= give_up_at_s:
@@ -138,7 +138,7 @@ async def give_back(session: Session, lease: HeldLease) -> None:
     try:
         tx._require(commits.expects_lease(lease))
         tx._mark(lease.agent_id, LeaseChange(lease.name, "", 0))
-        await committed(session, tx, f"giving back {lease}", "it ends by itself")
+        await committed(session, tx, f"releasing {lease}", "wait until it expires")
     except _LOST as error:
         lease._set_ended(error)
         raise
@@ -157,5 +157,5 @@ async def _give_back_unused(session: Session, lease: HeldLease, tx: BaseTransact
 async def end(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
     """Ends a lease, whoever holds it; returns the commit_ts."""
     tx._mark(agent_id, LeaseChange(name, "", 0))
-    what = f"the end of lease {name!r}" if name else f"the end of the claim of {agent_id!r}"
+    what = f"revoking lease {name!r}" if name else f"revoking the claim on {agent_id!r}"
     return await committed(session, tx, what, "list the leases")

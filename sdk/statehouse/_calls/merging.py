@@ -156,7 +156,7 @@ class _Merging:
         more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
         return errors.MergeConflictError(
             f"{self._progress()}: {request.source!r} and {request.target!r} both changed"
-            f" {listed}{more}; say with strategy= or resolve= which counts",
+            f" {listed}{more}; pass strategy= or resolve= to resolve the conflicts",
             conflicts,
         )
 
@@ -174,7 +174,7 @@ class _Merging:
     def _progress(self) -> str:
         if self._commit_ts is None:
             return "nothing was merged"
-        return f"only a part was merged, last by commit_ts {self._commit_ts}"
+        return f"the merge is partially applied, up to commit_ts {self._commit_ts}"
 
     # -- Bases
 
@@ -350,12 +350,12 @@ class _Merging:
                 tx.write(request.target, merged.key, merged.value, ttl=ttl, if_unchanged_since=now)
         for label in step.labels:
             tx._mark(request.target, label, if_version=versions.get(label.name, 0))
-        advice = "merge again: it goes on from there"
+        advice = "merge again to resume"
         try:
             self._commit_ts = await committed(self._session, tx, "the merge", advice)
         except errors.TooLargeError as error:
             if error.limit_name == "transaction_bytes_max":
-                advice = "merge with atomic=False, or a prefix= at a time"
+                advice = "merge with atomic=False, or one prefix= at a time"
                 error.args = (f"the merge does not fit into one transaction ({error}); {advice}",)
             raise
         self._written += step.written

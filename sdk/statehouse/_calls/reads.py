@@ -71,8 +71,7 @@ def check_verified(*responses: Any) -> None:
     """Refuses the answers of a node that does not know how to verify them."""
     if not all(response.verified for response in responses):
         raise UpgradeNeededError(
-            "the node that answered runs a release without verified reads: upgrade it, or leave out"
-            " verified"
+            "the node's release does not support verified reads: upgrade it, or omit verified"
         )
 
 
@@ -121,8 +120,8 @@ async def read_many(session: Session, request: state.ReadManyRequest) -> tuple[l
     moments = responses[0].moments
     if not moments and any(query.HasField("at") for query in request.queries):
         raise UpgradeNeededError(
-            "the node that answered runs a release that reads all queries at one commit: upgrade "
-            "it, or read each moment by itself"
+            "the node's release does not support a separate point for each query: upgrade it, or"
+            " read each point in its own call"
         )
     for response in responses:
         for answer in response.answers:

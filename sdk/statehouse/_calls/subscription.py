@@ -50,7 +50,7 @@ class SubscriptionReader:
 
     def _check_open(self) -> None:
         if self.closed:
-            raise errors.StatehouseError(f"subscription {self.name!r} is closed; subscribe anew")
+            raise errors.StatehouseError(f"subscription {self.name!r} is closed; subscribe again")
 
     def __repr__(self) -> str:
         scope = f"{self.agent_id or 'all agents'} {self.prefix}".strip()
@@ -97,8 +97,8 @@ class SubscriptionReader:
 
     async def _send(self, session: Session, tx: BaseTransaction) -> None:
         self._last_move = tx
-        what = f"the move of cursor {self.name!r}"
-        await committed(session, tx, what, "acknowledge again to learn it")
+        what = f"advancing cursor {self.name!r}"
+        await committed(session, tx, what, "acknowledge again to learn the outcome")
 
     def _follow(self, session: Session) -> AsyncGenerator[Iterable[Any], None]:
         self._check_open()
@@ -110,8 +110,8 @@ class SubscriptionReader:
     def _check_scope(self, agent_id: str, prefix: str) -> None:
         if (agent_id, prefix) != (self.agent_id, self.prefix):
             raise errors.InvalidRequestError(
-                f"cursor {self.name!r} follows agent {agent_id!r}, prefix {prefix!r}, not agent"
-                f" {self.agent_id!r}, prefix {self.prefix!r}; take another name, or delete it"
+                f"cursor {self.name!r} belongs to agent {agent_id!r}, prefix {prefix!r}, not agent"
+                f" {self.agent_id!r}, prefix {self.prefix!r}; use another name, or delete it"
             )
 
 
@@ -123,4 +123,4 @@ async def delete_cursor(session: Session, tx: BaseTransaction, name: str) -> int
             f"namespace {tx.namespace!r} has no cursor {name!r}; list its cursors"
         )
     tx._mark("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
-    return await committed(session, tx, f"the deletion of cursor {name!r}", "look at it")
+    return await committed(session, tx, f"the deletion of cursor {name!r}", "check list_cursors()")

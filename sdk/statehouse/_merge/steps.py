@@ -120,11 +120,15 @@ def _separator(last: str, following: str) -> str:
 def _check_room(count: int, room: int) -> None:
     if count <= room:
         return
-    advice = "merge with atomic=False, or a prefix= at a time"
+    advice = "merge with atomic=False, or one prefix= at a time"
     if room < 1:
-        advice = "the source has taken in too many agents since: merge an earlier source_at= first"
+        advice = (
+            "too many agents were merged into the source since the last merge: merge an earlier"
+            " source_at= first"
+        )
     raise TooLargeError(
-        f"the merge writes {count} keys, and beside its labels one transaction holds {room}"
+        f"the merge writes {count} keys, but in addition to its labels a transaction holds at"
+        f" most {room}"
         f" (transaction_operations_max); {advice}",
         "transaction_operations_max",
         TRANSACTION_OPERATIONS_MAX,

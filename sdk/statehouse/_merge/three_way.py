@@ -40,16 +40,16 @@ class Choices:
         for prefix, choice in chosen.items():
             if not isinstance(prefix, str):
                 raise InvalidRequestError(
-                    f"strategy names the prefix {prefix!r:.60}; prefixes of keys are strings"
+                    f"strategy has the prefix {prefix!r:.60}; key prefixes must be strings"
                 )
             if not (callable(choice) or choice in WORDS):
                 raise InvalidRequestError(
                     f"strategy[{prefix!r}] is {choice!r:.60}; choose one of {', '.join(WORDS)}, or"
-                    " give a function of key, base, ours, theirs"
+                    " pass a function of (key, base, ours, theirs)"
                 )
         if resolve is not None and not callable(resolve):
             raise InvalidRequestError(
-                f"resolve is {resolve!r:.60}; give a function of key, base, ours, theirs"
+                f"resolve is {resolve!r:.60}; pass a function of (key, base, ours, theirs)"
             )
 
     def of(self, key: str) -> Choice:

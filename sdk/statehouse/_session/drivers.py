@@ -143,7 +143,7 @@ class AsyncSession(Session):
     def result_of(running: Awaitable[Result]) -> Awaitable[Result]:
         """The result of a user's function, to be awaited."""
         if not inspect.isawaitable(running):
-            raise InvalidRequestError("transact awaits fn(tx): make fn an async def")
+            raise InvalidRequestError("transact awaits fn(tx): define fn with async def")
         return running
 
     @staticmethod
@@ -215,14 +215,14 @@ class AsyncSession(Session):
             loop = asyncio.get_running_loop()
         except RuntimeError:
             raise StatehouseError(
-                "no event loop runs here; use Statehouse() without asyncio"
+                "no running event loop; use Statehouse() outside asyncio"
             ) from None
         if loop is self._loop:
             return
         forked_process.check()
         if self._loop is not None:
             raise StatehouseError(
-                "this client belongs to another event loop; make one AsyncStatehouse() for each"
+                "this client belongs to another event loop; create one AsyncStatehouse() per loop"
             )
         self._loop = loop
 

@@ -35,9 +35,9 @@ SILENT_S: Final = 0.5
 class Rule(Enum):
     """Whether a call may be repeated when a failed attempt may have had its effect."""
 
-    READ = "changes nothing, so it can be repeated"
-    OP_ID = "carries an op id, so the cluster executes it once however often it arrives"
-    NEVER = "is repeated only if the failed attempt surely had no effect"
+    READ = "has no side effects, so it can be retried"
+    OP_ID = "carries an op id (idempotency key), so the cluster executes it at most once"
+    NEVER = "is retried only if the failed attempt is known to have had no effect"
 
 
 _NEVER: Final = Rule.NEVER
@@ -179,7 +179,7 @@ class RetryState:
         if self._rule is Rule.OP_ID:
             return self._commit_error(error, is_forgotten=failure.needs_new_op_id)
         if self._may_have_been_done(failure):
-            advice = "it may or may not have had its effect: look at the cluster's status"
+            advice = "it may or may not have taken effect: check the cluster status"
             return errors.DeadlineExceededError(f"{error}; {advice}")
         return error
 
@@ -188,11 +188,11 @@ class RetryState:
     ) -> errors.StatehouseError:
         if self.uncertain:
             advice = (
-                "the cluster no longer knows: read what it was to write, and begin a new one if"
-                " that is not there"
+                "the cluster no longer has its receipt: read the keys that it would have"
+                " written, and start a new transaction only if the writes are missing"
                 if is_forgotten
-                else "call commit() again on the same transaction, which is also this error's"
-                " `transaction`, to learn it without writing twice"
+                else "call commit() again on the same transaction (this error's `transaction`)"
+                " to learn the outcome without writing twice"
             )
             text = f"the transaction may or may not be committed; {advice} ({error})"
             return errors.OutcomeUnknownError(text, error, is_forgotten)
@@ -211,7 +211,7 @@ class ConflictRetry:
 
     def __init__(self, attempts: int, deadline_s: float) -> None:
         if attempts < 1:
-            raise errors.InvalidRequestError(f"attempts is {attempts}; at least one is needed")
+            raise errors.InvalidRequestError(f"attempts is {attempts}; it must be at least 1")
         self._attempts_left = attempts
         self._deadline_s = deadline_s
         self._pause_s = CONFLICT_PAUSE_FIRST_S

@@ -196,7 +196,7 @@ class Session:
         now_s = time.monotonic()
         delay_s = retry.next_delay_s(failure, now_s)
         if retry.is_to_be_logged(now_s):
-            _log.info("trying again: %s", failure.error)
+            _log.info("retrying: %s", failure.error)
         await self.sleep(delay_s)
 
     def _asking_for_seen(self, request: Any) -> Any:
@@ -336,7 +336,7 @@ class Session:
             if other.leader_name and other.cluster_id not in ("", status.cluster_id):
                 raise MixedClustersError(
                     f"{address} belongs to cluster {other.cluster_id}, {status.leader_address} to "
-                    f"{status.cluster_id}, and both take writes: leave one of them out of "
+                    f"{status.cluster_id}, and both accept writes: remove one of them from "
                     "STATEHOUSE_URL, or stop the one that was replaced"
                 )
 

@@ -376,7 +376,7 @@ class ChannelPool(Generic[C]):
 
     def client_closed(self, certainty: Certainty) -> FailedAttempt:
         """The failure of a call on a closed client; certainty: whether it may have been sent."""
-        error = StatehouseError(f"this client is closed; make a new {self.client}()")
+        error = StatehouseError(f"this client is closed; create a new {self.client}()")
         return FailedAttempt(error, False, certainty)
 
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 class Certainty(Enum):
     """What a failure proves about the effect of the call."""
 
-    NONE = "this attempt may have had its effect"
+    NONE = "this attempt may have taken effect"
     ATTEMPT = "this attempt had no effect"
     OPERATION = "no attempt under this op id had an effect, or ever will"
 

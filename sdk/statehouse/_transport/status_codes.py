@@ -106,23 +106,23 @@ _SILENT: Final = "before receiving SETTINGS frame"
 """gRPC's text for a node that takes connections, but is suspended or too busy to greet."""
 
 _ADVICE: Final = {
-    _SILENT: "it takes connections and does not answer: is the node "
-    "suspended, or its machine overloaded?",
-    "WRONG_VERSION_NUMBER": "it does not encrypt: leave out the credentials, or start it with "
+    _SILENT: "it accepts connections but does not respond: is the node suspended, "
+    "or its machine overloaded?",
+    "WRONG_VERSION_NUMBER": "it does not use TLS: omit the credentials, or start it with "
     "--certs-dir",
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not of the authority in the credentials, or "
-    "does not count by the clock of this machine",
-    "Hostname Verification": "its certificate does not name this host: use a name or address that "
-    "`statehousectl cert` was given",
-    "Socket closed": "it ended the connection: is this its port for clients, not that for peers? "
-    "Or does it want credentials, or others than these? Their file says until when they count",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not signed by the CA in the credentials, or "
+    "is expired or not yet valid by this machine's clock",
+    "Hostname Verification": "its certificate is not valid for this host: use a name or address "
+    "that was passed to `statehousectl cert`",
+    "Socket closed": "it closed the connection: is this its client port, not its peer port? "
+    "Are the credentials missing, wrong or expired? Their file shows the expiry date",
 }
 """What helps, by a part of gRPC's text."""
 
 
 def not_connected(address: str, details: str = "", *, timed_out: bool = False) -> FailedAttempt:
     """No connection could be made in time, so nothing was sent; `details` is gRPC's reason."""
-    unknown = "is statehoused running there, and STATEHOUSE_URL right?"
+    unknown = "is statehoused running there, and is STATEHOUSE_URL correct?"
     advice = next((advice for part, advice in _ADVICE.items() if part in details), unknown)
     error = errors.ConnectionError(f"no connection to {address}; {advice}")
     return FailedAttempt(
@@ -140,21 +140,21 @@ def other_cluster(
 ) -> FailedAttempt:
     """The node belongs to another cluster than the one this client began with."""
     origin = status.restored_from, status.restored_at
-    known = "nothing says what the two have in common"
+    known = "their common history is unknown"
     if status.restored_from == expected:
-        known = f"it has the commits up to {status.restored_at}, and gives later numbers again"
+        known = f"it has the commits up to {status.restored_at}, and reuses later commit numbers"
     error = errors.HistoryReplacedError(
-        f"{address} belongs to cluster {status.cluster_id} now, and this client began with "
-        f"{expected} at {first_address}: {known}; if it is to go on there, make a new client and "
-        f"read again what you rely on; else take {address} out of STATEHOUSE_URL",
+        f"{address} belongs to cluster {status.cluster_id} now, but this client first connected"
+        f" to {expected} at {first_address}: {known}; to use the new cluster, create a new client"
+        f" and reread the state you depend on; otherwise remove {address} from STATEHOUSE_URL",
         *origin,
     )
     return FailedAttempt(error, True, Certainty.ATTEMPT)
 
 
 def timed_out(address: str) -> FailedAttempt:
-    """The node did not answer in time."""
-    error = errors.DeadlineExceededError(f"{address} did not answer in time")
+    """The node did not respond in time."""
+    error = errors.DeadlineExceededError(f"{address} did not respond in time")
     return FailedAttempt(error, True, Certainty.NONE, timed_out=True)
 
 
@@ -178,7 +178,7 @@ def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
 
 def credentials_changed() -> FailedAttempt:
     """This client closed the connection, for its credentials have changed twice meanwhile."""
-    error = errors.UnavailableError("the connection was left for one with new credentials")
+    error = errors.UnavailableError("the connection was replaced to use new credentials")
     return FailedAttempt(error, True, Certainty.NONE)
 
 

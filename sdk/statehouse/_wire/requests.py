@@ -40,7 +40,7 @@ def checked_text(text: Any, what: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidRequestError(f"{what} {text!r:.60} holds half of a surrogate pair") from None
+        raise InvalidRequestError(f"{what} {text!r:.60} contains an unpaired surrogate") from None
     return text
 
 
@@ -48,10 +48,10 @@ def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
     """`name` if it can be sent as a namespace, agent id, key or prefix."""
     text = checked_text(name, what)
     if not text and not empty:
-        raise InvalidRequestError(f"{what} is empty; give it a name")
+        raise InvalidRequestError(f"{what} is empty; pass a non-empty string")
     if (control := _CONTROL.search(text)) is not None:
         raise InvalidRequestError(
-            f"{what} {text!r:.60} holds the control character {control.group()!r}; leave it out"
+            f"{what} {text!r:.60} contains the control character {control.group()!r}; remove it"
         )
     size = len(text.encode())
     if size > NAME_BYTES_MAX:
@@ -63,7 +63,7 @@ def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
 def checked_number(number: Any, what: str) -> int:
     """`number` if it can be sent as a version, commit_ts or count."""
     if not isinstance(number, int) or isinstance(number, bool) or not 0 <= number <= _UINT64_MAX:
-        raise InvalidRequestError(f"{what} is {number!r:.60}; it must be an integer from 0")
+        raise InvalidRequestError(f"{what} is {number!r:.60}; it must be a non-negative integer")
     return number
 
 
@@ -71,10 +71,10 @@ def checked_us(given: Any, what: str, least_us: int, most_us: int) -> int:
     """Microseconds of a duration in seconds, or as a timedelta, within these bounds."""
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise InvalidRequestError(f"{what} is {given!r:.60}; give seconds or a timedelta")
+        raise InvalidRequestError(f"{what} is {given!r:.60}; pass seconds or a timedelta")
     if not least_us / 1e6 <= seconds <= most_us / 1e6:
         raise InvalidRequestError(
-            f"{what} is {seconds!r:.20} s; it must lie between {least_us // 10**6} and"
+            f"{what} is {seconds!r:.20} s; it must be between {least_us // 10**6} and"
             f" {most_us // 10**6:,} s ({most_us // 86_400_000_000:,} d)"
         )
     return round(seconds * 1e6)
@@ -86,7 +86,7 @@ def checked_wait_s(given: Any, what: str = "timeout") -> float:
     # Written as "not >= 0" so that NaN is rejected too.
     if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not seconds >= 0:
         raise InvalidRequestError(
-            f"{what} is {given!r:.60}; give seconds or a timedelta, 0 or more"
+            f"{what} is {given!r:.60}; pass seconds or a timedelta, 0 or more"
         )
     return min(seconds, WAIT_S_MAX)
 
@@ -96,8 +96,8 @@ def page(prefix: str, limit: int | None, after: str, reverse: bool) -> state.Pag
     checked_name(after, "after", empty=True)
     if after and not after.startswith(prefix):
         raise InvalidRequestError(
-            f"after is {after!r:.60}, which does not begin with the prefix {prefix!r:.60}: "
-            "give the last name of the page before"
+            f"after is {after!r:.60}, which does not start with the prefix {prefix!r:.60}: pass"
+            " the last name of the previous page"
         )
     if limit is not None:
         checked_number(limit, "limit")
@@ -111,8 +111,8 @@ def checked_label(name: Any) -> str:
     label = checked_name(name, "label")
     if _reads_as_a_point(label):
         raise InvalidRequestError(
-            f"label {label!r} reads like a commit_ts or a time; as a point give the int or the"
-            " datetime itself, as a label choose a name with letters"
+            f"label {label!r} looks like a commit_ts or a time; pass an int or a datetime for a"
+            " point, or choose a label name that contains letters"
         )
     return label
 
@@ -122,8 +122,8 @@ def checked_own_label(name: Any) -> str:
     label = checked_label(name)
     if label.startswith((MERGED, MERGED_KEYS)):
         raise InvalidRequestError(
-            f"label {label!r}: names that begin with {MERGED} or {MERGED_KEYS} are kept by merge();"
-            " take another"
+            f"label {label!r}: names that start with {MERGED} or {MERGED_KEYS} are reserved for"
+            " merge(); choose another name"
         )
     return label
 
@@ -148,7 +148,7 @@ def point(at: At | None, what: str = "at") -> common.Point | None:
         return common.Point(label=checked_label(at))
     if not isinstance(at, int) or isinstance(at, bool):
         raise InvalidRequestError(
-            f"{what} is {at!r:.60}; give a commit_ts (int), an aware datetime, or a label (str)"
+            f"{what} is {at!r:.60}; pass a commit_ts (int), an aware datetime, or a label (str)"
         )
     return common.Point(commit_ts=checked_number(at, what))
 
@@ -159,7 +159,7 @@ def point(at: At | None, what: str = "at") -> common.Point | None:
 def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -> Request:
     """A request of that kind; each field is checked as its name demands."""
     if fields.get("at") is not None and fields.get("version") is not None:
-        raise InvalidRequestError("give at or version, not both")
+        raise InvalidRequestError("pass at or version, not both")
     if stale:
         fields["consistency"] = common.CONSISTENCY_STALE
     checks = ((name, _CHECKS.get(name)) for name in fields)
@@ -178,11 +178,11 @@ def _preview_bytes(number: int | None, what: str) -> int | None:
 def _keys(keys: Iterable[str], what: str) -> list[str]:
     """Each key once, in the given order."""
     if isinstance(keys, str):
-        raise InvalidRequestError(f"{what} is the string {keys!r:.60}; give a list of keys")
+        raise InvalidRequestError(f"{what} is the string {keys!r:.60}; pass a list of keys")
     wanted = list(dict.fromkeys(checked_name(key, "key") for key in keys))
     count, maximum = len(wanted), GET_MANY_KEYS_MAX
     if count > maximum:
-        advice = "read them in parts"
+        advice = "read them in batches"
         raise TooLargeError.over("get_many_keys_max", maximum, count, f"{count} keys", advice)
     return wanted
 
@@ -191,7 +191,7 @@ def _verified(head: bool | Head, what: str) -> common.Verified | None:
     if isinstance(head, Head):
         return common.Verified(commit_ts=head.commit_ts, chain_hash=head.chain_hash)
     if not isinstance(head, bool):
-        raise InvalidRequestError(f"{what} is {head!r:.60}; give True, or a Head")
+        raise InvalidRequestError(f"{what} is {head!r:.60}; pass True, or a Head")
     return common.Verified() if head else None
 
 
@@ -232,7 +232,7 @@ def resolve(
 ) -> history.ResolveRequest:
     """The commit that a point names; a label needs its agent."""
     if isinstance(at, str) and agent_id is None:
-        raise InvalidRequestError(f"label {at!r:.60} belongs to an agent; name it with agent_id=")
+        raise InvalidRequestError(f"label {at!r:.60} belongs to an agent; pass agent_id=")
     agent = {} if agent_id is None else {"agent_id": agent_id}
     return build(history.ResolveRequest, stale=stale, namespace=namespace, at=at, **agent)
 
@@ -252,15 +252,15 @@ def replay(
 ) -> state.ReplayRequest:
     """A range of history, of an agent or (empty) of the namespace."""
     if follow and (end_ts is not None or limit is not None):
-        raise InvalidRequestError("follow has no end: leave out end_ts and limit")
+        raise InvalidRequestError("follow cannot be combined with end_ts or limit")
     if follow and last == 0:
-        raise InvalidRequestError("last is 0; watch() follows from now on")
+        raise InvalidRequestError("last is 0; use watch() to receive only new events")
     if limit is not None and last is not None:
-        raise InvalidRequestError("limit and last exclude each other: leave out one")
+        raise InvalidRequestError("limit and last are mutually exclusive")
     if run_id and caused_by:
-        raise InvalidRequestError("run_id and caused_by exclude each other: leave out one")
+        raise InvalidRequestError("run_id and caused_by are mutually exclusive")
     if follow and (run_id or caused_by):
-        raise InvalidRequestError("follow covers all events: leave out run_id and caused_by")
+        raise InvalidRequestError("follow cannot be combined with run_id or caused_by")
     request = build(
         state.ReplayRequest,
         namespace=namespace,
@@ -280,7 +280,7 @@ def replay(
 def widen(request: state.ReplayRequest, agent_id: str, namespace: str | None) -> None:
     """Lets a replay cover the whole cluster."""
     if agent_id or namespace or request.run_id:
-        raise InvalidRequestError("everything covers all: leave out agent, namespace and run_id")
+        raise InvalidRequestError("everything cannot be combined with agent, namespace or run_id")
     request.namespace = ""
 
 
@@ -290,7 +290,7 @@ def watch(
     """The events after a point; for None the caller sets the start."""
     if after is not None and (not isinstance(after, int) or isinstance(after, bool)):
         raise InvalidRequestError(
-            f"after is {after!r:.60}; give a commit_ts, or start at as_of(...).commit_ts"
+            f"after is {after!r:.60}; pass a commit_ts, or start at as_of(...).commit_ts"
         )
     start = None if after is None else checked_number(after, "after") + 1
     request = replay(namespace, agent_id, start, follow=True, stale=stale, prefix=prefix)
@@ -305,7 +305,7 @@ def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
         return build(history.VerifyRequest, after=after)
     if after:
         raise InvalidRequestError(
-            "an agent's events are checked from the first: leave out after, or the agent"
+            "an agent's events are verified from its first event: omit after or the agent"
         )
     return build(history.VerifyRequest, namespace=namespace, agent_id=agent_id)
 

@@ -34,7 +34,7 @@ class Grant(Model):
         namespace, slash, agents = scope.partition("/")
         if not (namespace and slash and agents):
             raise InvalidRequestError(
-                f"{scope!r:.80} is no scope; write NAMESPACE/AGENT, NAMESPACE/BEGINNING* or *"
+                f"{scope!r:.80} is not a valid scope; use NAMESPACE/AGENT, NAMESPACE/PREFIX* or *"
             )
         exact = not agents.endswith("*")
         return cls(verbs, namespace, agents if exact else agents[:-1], exact)
@@ -155,9 +155,9 @@ class RevocationChange(Model):
         what = f"certificate {self.serial}"
         if self.owner:
             began = datetime_of_us(self.issued_before_s * 10**6)
-            when = f" from before {began:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
+            when = f" issued before {began:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
             what = f"certificates of {self.owner}{when}"
-        return f"{what} {'counts again' if self.deleted else 'banned'}"
+        return f"{what} {'unrevoked' if self.deleted else 'revoked'}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,9 +70,9 @@ class HeldLease:
             raise type(self._lost)(*self._lost.args)
         kind = LeaseLostError if self.name else StaleOwnerError
         if not self.commit_ts:
-            raise kind(f"{self} is not held: take it first")
+            raise kind(f"{self} is not held: acquire it first")
         if time.monotonic() > self.renewed_s + self.ttl:
-            raise kind(f"{self} could not be renewed for {self.ttl:g} s, and may have ended")
+            raise kind(f"{self} could not be renewed for {self.ttl:g} s, and may have expired")
 
     def _set_held(self, commit_ts: int, sent_s: float) -> None:
         """Notes that a commit sent at `sent_s` has begun the lease."""

@@ -30,7 +30,7 @@ def us_of_datetime(moment: datetime) -> int:
     """Microseconds since 1970, exactly; InvalidRequestError for a naive datetime."""
     if moment.tzinfo is None or moment.utcoffset() is None:
         raise InvalidRequestError(
-            f"{moment!r} has no time zone, so it names no moment; use datetime.now(timezone.utc)"
+            f"{moment!r} has no time zone, so it is ambiguous; use datetime.now(timezone.utc)"
             " or .astimezone()"
         )
     return (moment - _EPOCH) // _MICROSECOND
