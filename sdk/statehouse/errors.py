@@ -1,8 +1,8 @@
-"""Defines everything the SDK raises; docs/sdk/errors.md draws the tree and says what to do.
+"""The SDK's exceptions. See docs/sdk/errors.md for the hierarchy and how to handle each one.
 
-A failed ``commit()`` always raises a TransactionError. OutcomeUnknownError is one too: catch it
-before you treat a TransactionError as "nothing was written". All errors can be pickled.
-ConnectionError is not the builtin of that name.
+A failed `commit()` always raises a `TransactionError`. `OutcomeUnknownError` is a subclass, so
+catch it before treating a `TransactionError` as "nothing was written". All errors can be pickled.
+`ConnectionError` is not the builtin of the same name.
 """
 
 from __future__ import annotations
@@ -13,9 +13,20 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """One condition that did not hold, and the actual state of its key.
+    """A failed precondition, and the actual state of its key.
 
-    Exactly one of the three expectations is set. ``actual_version`` 0: never written.
+    Exactly one of `expected_version`, `expected_absent` and `unchanged_since` is set.
+
+    Attributes:
+        namespace: The key's namespace.
+        agent_id: The agent that owns the key.
+        key: The key that was checked.
+        expected_version: The version that the key had to have.
+        expected_absent: Whether the key had to have no value.
+        unchanged_since: The commit_ts after which the key must not have changed.
+        actual_version: The key's current version, or 0 if it was never written.
+        actual_commit_ts: The commit that wrote the current version.
+        actual_exists: Whether the key has a value.
     """
 
     namespace: str
@@ -40,20 +51,24 @@ class Conflict:
         else:
             what = "version" if self.actual_exists else "deleted at version"
             actual = f"{what} {self.actual_version} of commit_ts {self.actual_commit_ts}"
-        place = f"{self.namespace}/{self.agent_id}/{self.key}"
-        return f"{place}: expected {expected}, found {actual}"
+        location = f"{self.namespace}/{self.agent_id}/{self.key}"
+        return f"{location}: expected {expected}, found {actual}"
 
 
 class StatehouseError(Exception):
-    """The root of all errors of the SDK; its text says what happened and what to do."""
+    """Base class of all SDK errors. The message says what happened and what to do."""
 
 
 class TransactionError(StatehouseError):
-    """A commit failed, or a transaction was used wrongly."""
+    """A commit failed, or a transaction was misused."""
 
 
 class ConflictError(TransactionError):
-    """A precondition did not hold, or something that was read has changed; nothing was written."""
+    """A precondition failed, or something that was read has changed. Nothing was written.
+
+    Attributes:
+        conflicts: The failed preconditions.
+    """
 
     def __init__(self, message: str = "", conflicts: tuple[Conflict, ...] = ()) -> None:
         super().__init__(message)
@@ -61,26 +76,29 @@ class ConflictError(TransactionError):
 
 
 class CursorMovedError(ConflictError):
-    """Another reader of the same name has moved the cursor; subscribe anew to continue from it."""
+    """Another subscriber with the same name moved the cursor. Subscribe again to resume."""
 
 
 class LeaseHeldError(TransactionError):
-    """Somebody else holds the lease or the claim; the text says who. Nothing was written."""
+    """Another client, named in the message, holds the lease or claim. Nothing was written."""
 
 
 class LeaseLostError(TransactionError):
-    """The lease has ended, so what needed it was not written; take it again and read anew."""
+    """A required lease is no longer held. Nothing was written; acquire it again and reread."""
 
 
 class StaleOwnerError(TransactionError):
-    """Somebody else has claimed the agent, or your claim has ended; nothing was written."""
+    """Another client has claimed the agent, or this claim was lost. Nothing was written."""
 
 
 class NotAnIntegerError(TransactionError):
-    """A sum needs whole numbers of 64 bits; nothing was written.
+    """An increment's stored value or sum is not a 64-bit integer. Nothing was written.
 
-    ``kind``: the JSON type of what the key holds, or "bytes"; "integer" where it, or the sum, is
-    beyond 64 bits.
+    Attributes:
+        agent_id: The agent that owns the key.
+        key: The key to increment.
+        kind: The JSON type of the stored value, or "bytes". It is "integer" if the value or the sum
+            exceeds 64 bits.
     """
 
     def __init__(
@@ -93,7 +111,11 @@ class NotAnIntegerError(TransactionError):
 
 
 class EffectError(StatehouseError):
-    """An effect has no result; ``effect`` is what is recorded of it."""
+    """An effect has no result.
+
+    Attributes:
+        effect: The recorded `Effect`.
+    """
 
     def __init__(self, message: str = "", effect: Any = None) -> None:
         super().__init__(message)
@@ -101,15 +123,19 @@ class EffectError(StatehouseError):
 
 
 class EffectFailedError(EffectError):
-    """The effect failed, now or at an earlier attempt, and is not tried again."""
+    """The effect failed, in this attempt or an earlier one, and is not retried."""
 
 
 class EffectUnknownError(EffectError):
-    """The effect began, and nobody knows whether it happened: look, before you do it again."""
+    """The effect started, but its outcome is unknown. Check the external service first."""
 
 
 class TransactionAbortedError(TransactionError):
-    """Nothing was written; ``cause`` is the reason."""
+    """The commit failed and nothing was written.
+
+    Attributes:
+        cause: The underlying error.
+    """
 
     def __init__(self, message: str = "", cause: StatehouseError | None = None) -> None:
         super().__init__(message)
@@ -117,7 +143,7 @@ class TransactionAbortedError(TransactionError):
 
 
 class TransactionExpiredError(TransactionError):
-    """The transaction's timeout passed before its commit; nothing was written."""
+    """The transaction timed out before its commit. Nothing was written."""
 
 
 class TransactionFinishedError(TransactionError):
@@ -125,12 +151,17 @@ class TransactionFinishedError(TransactionError):
 
 
 class OutcomeUnknownError(TransactionError):
-    """The transaction may or may not have been written.
+    """The transaction may or may not have committed.
 
-    Call ``commit()`` on the same object again: it returns the first outcome or commits now, and
-    never writes twice. Where a call such as `put` made the transaction, it is ``transaction``.
-    ``cause`` is why the last attempt did not tell. ``is_final``: no further one will, for the
-    cluster has forgotten the transaction; only what is stored tells.
+    Call `commit()` on the same transaction again. It returns the original outcome or commits now,
+    and never writes twice.
+
+    Attributes:
+        transaction: The transaction to commit again, including one that a method such as `put`
+            created. It is not pickled.
+        cause: Why the last attempt failed.
+        is_final: True if the cluster no longer has the transaction's receipt, so that retrying
+            cannot help. Read the keys to learn the outcome.
     """
 
     transaction: Any = None
@@ -144,16 +175,20 @@ class OutcomeUnknownError(TransactionError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A transaction belongs to the connections of this process.
-        facts = {name: fact for name, fact in vars(self).items() if name != "transaction"}
-        return type(self), self.args, facts
+        state = {name: value for name, value in vars(self).items() if name != "transaction"}
+        return type(self), self.args, state
 
 
 class InvalidRequestError(StatehouseError, ValueError):
-    """The request is wrong; sending it again will not help."""
+    """The request is invalid. Retrying will not help."""
 
 
 class InvalidValueError(InvalidRequestError):
-    """A value that could not be read back as written; ``path`` leads to the offender."""
+    """A value cannot be stored exactly.
+
+    Attributes:
+        path: The location of the invalid part, such as `$.readings[1]`.
+    """
 
     def __init__(self, message: str = "", path: str = "$") -> None:
         super().__init__(message)
@@ -161,7 +196,13 @@ class InvalidValueError(InvalidRequestError):
 
 
 class TooLargeError(InvalidRequestError):
-    """A limit is exceeded: its name, the most it allows, and what was given."""
+    """A limit is exceeded.
+
+    Attributes:
+        limit_name: The name of the limit, such as `value_bytes_max`.
+        maximum: The largest allowed size or count.
+        actual: The size or count in the request.
+    """
 
     def __init__(
         self, message: str = "", limit_name: str = "", maximum: int = 0, actual: int = 0
@@ -175,7 +216,7 @@ class TooLargeError(InvalidRequestError):
     def over(
         cls, limit_name: str, maximum: int, actual: int, found: str, advice: str
     ) -> TooLargeError:
-        """An error that says what was found, what the limit is, and what to do."""
+        """Build an error whose message states what was found, the limit, and the advice."""
         text = f"{found}, and {limit_name} is {maximum}; {advice}"
         return cls(text, limit_name, maximum, actual)
 
@@ -185,7 +226,12 @@ class PointOutOfRangeError(InvalidRequestError):
 
 
 class TrimmedError(InvalidRequestError):
-    """A rule of retention removed what was asked for; from ``earliest`` on nothing is missing."""
+    """Retention removed the requested history.
+
+    Attributes:
+        earliest: The commit_ts from which history is complete. It refers to the agent that the
+            message names: for a value that a fork inherited, that is the ancestor.
+    """
 
     def __init__(self, message: str = "", earliest: int = 0) -> None:
         super().__init__(message)
@@ -193,7 +239,7 @@ class TrimmedError(InvalidRequestError):
 
 
 class AgentExistsError(InvalidRequestError):
-    """A fork needs the name of an agent that was never written to."""
+    """The name for a new fork is already in use."""
 
 
 class ManagedKeyError(InvalidRequestError):
@@ -201,15 +247,20 @@ class ManagedKeyError(InvalidRequestError):
 
 
 class UnrelatedAgentsError(InvalidRequestError):
-    """The agents of a merge have no common ancestor: neither is a fork of the other's lineage."""
+    """The agents of a merge have no common ancestor."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeConflict:
-    """A key that both sides of a merge changed, to different values.
+    """A key that both sides of a merge changed to different values.
 
-    ``base``, ``source`` and ``target`` are its values in their last common state and on either
-    side; ABSENT where it does not exist.
+    Each value is `ABSENT` if the key does not exist on that side.
+
+    Attributes:
+        key: The conflicting key.
+        base: Its value in the merge base.
+        source: Its value in the source.
+        target: Its value in the target.
     """
 
     key: str
@@ -223,7 +274,11 @@ class MergeConflict:
 
 
 class MergeConflictError(StatehouseError):
-    """Both sides changed the same keys; nothing was written. ``conflicts`` lists them."""
+    """Both sides of a merge changed the same keys. Nothing was written.
+
+    Attributes:
+        conflicts: One entry per conflicting key.
+    """
 
     def __init__(self, message: str = "", conflicts: tuple[MergeConflict, ...] = ()) -> None:
         super().__init__(message)
@@ -231,9 +286,12 @@ class MergeConflictError(StatehouseError):
 
 
 class HistoryRewrittenError(StatehouseError):
-    """What is stored is not what was committed; ``commit_ts`` is the first difference.
+    """Stored data differs from what was committed.
 
-    Do not trust this cluster before you know the reason.
+    Do not trust the cluster until you know why.
+
+    Attributes:
+        commit_ts: The first commit that differs.
     """
 
     def __init__(self, message: str = "", commit_ts: int = 0) -> None:
@@ -242,11 +300,15 @@ class HistoryRewrittenError(StatehouseError):
 
 
 class HistoryReplacedError(StatehouseError):
-    """Another cluster answers where this client's was, or the one that a kept `Head` is of.
+    """The cluster that this client or a saved `Head` belongs to was replaced.
 
-    Somebody restored a backup, or recovered a lost cluster. Its history goes on from that of
-    ``restored_from`` as of commit ``at``; later positions and versions stand for something else. So
-    this client sends nothing more. Make a new one, and read again what you rely on.
+    An operator restored a backup or recovered from quorum loss. Commit numbers and versions after
+    the restore point now refer to different data, so this client sends no further requests. Create
+    a new client and reread the state you depend on.
+
+    Attributes:
+        restored_from: The id of the cluster whose history the new one continues.
+        at: The last commit that it took over.
     """
 
     def __init__(self, message: str = "", restored_from: str = "", at: int = 0) -> None:
@@ -256,14 +318,14 @@ class HistoryReplacedError(StatehouseError):
 
 
 class MixedClustersError(StatehouseError):
-    """The client was given addresses of two clusters that both take writes; the text names them.
+    """The client's addresses belong to two writable clusters, which the message names.
 
-    Of a commit it is the ``cause``: nothing was written.
+    A commit reports it as the `cause` of a `TransactionAbortedError`. Nothing was written.
     """
 
 
 class UnavailableError(StatehouseError):
-    """The cluster cannot answer now; the same call may succeed later."""
+    """The cluster cannot serve the call now. It may succeed later."""
 
 
 class ConnectionError(UnavailableError):
@@ -271,18 +333,22 @@ class ConnectionError(UnavailableError):
 
 
 class NoLeaderError(UnavailableError):
-    """Nodes answer, but none of them leads: an election is on, or a majority is down."""
+    """Nodes respond, but there is no leader: an election is in progress or quorum is lost."""
 
 
 class DeadlineExceededError(UnavailableError):
-    """No answer came in time."""
+    """The call timed out."""
 
 
 class OverloadedError(UnavailableError):
-    """The node has as much work as it can hold, or a quota of this client's user is used up.
+    """The node is at capacity, or one of the user's quotas is exhausted.
 
-    ``quota`` and ``maximum`` say which, ``retry_after_s`` when something is left. Calls wait for
-    that by themselves, as long as their time-out lets them.
+    Calls back off and retry automatically until their timeout.
+
+    Attributes:
+        quota: The name of the exhausted quota, or empty.
+        maximum: The quota's limit.
+        retry_after_s: Seconds until the quota allows another request.
     """
 
     def __init__(
@@ -295,11 +361,11 @@ class OverloadedError(UnavailableError):
 
 
 class StorageFullError(UnavailableError):
-    """Writes are refused for lack of disk space on the leader; reads go on."""
+    """Writes are rejected because the leader is low on disk space. Reads still work."""
 
 
 class UpgradeNeededError(UnavailableError):
-    """Some members run a release that does not know this call; the text names them."""
+    """The members named in the message run a release that does not support this call."""
 
 
 class NotFoundError(StatehouseError):
@@ -307,23 +373,29 @@ class NotFoundError(StatehouseError):
 
 
 class LabelNotFoundError(NotFoundError):
-    """The agent has no label of that name; the text names some it has."""
+    """The agent has no such label. The message lists some of its labels."""
 
 
 class AgentNotFoundError(NotFoundError):
-    """The agent was never written to, or not by the given point."""
+    """The agent does not exist, or did not exist at the given point."""
 
 
 class MembershipError(StatehouseError):
-    """A change of the cluster's members was refused."""
+    """A membership change was rejected."""
 
 
 class ForkedProcessError(StatehouseError):
-    """A client was open when this process was forked, so no client works in it."""
+    """This process was forked while a client was open, so no client works in it."""
 
 
 class PermissionDeniedError(StatehouseError):
-    """`user` lacks the permission `verb` on `scope`, such as ``write default/agent``."""
+    """The user lacks a required permission.
+
+    Attributes:
+        user: The authenticated user.
+        verb: The missing permission, such as `write`.
+        scope: What it is needed for, such as `default/agent`.
+    """
 
     def __init__(self, message: str = "", user: str = "", verb: str = "", scope: str = "") -> None:
         super().__init__(message)
@@ -333,11 +405,11 @@ class PermissionDeniedError(StatehouseError):
 
 
 class NotAuthenticatedError(PermissionDeniedError):
-    """The cluster does not know the client's token: it is wrong, has ended, or was revoked."""
+    """The client's credentials are invalid, expired or revoked."""
 
 
 class ProtocolError(StatehouseError):
-    """Client and server do not understand each other: versions too far apart, or not our server."""
+    """The server's release is incompatible, or it is not a Statehouse server."""
 
 
 class ServerError(StatehouseError):

@@ -1,4 +1,4 @@
-"""Writes events, values and times as lines that people read."""
+"""Human-readable formatting of values and timestamps."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _ESCAPES: Final = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t"})
 
 
 def format_ts(committed_at: datetime | None) -> str:
-    """``2031-05-01 12:00:00Z`` in UTC; a dash when the moment is not known."""
+    """Format a time in UTC as `2031-05-01 12:00:00Z`, or None as a dash."""
     return "-" if committed_at is None else f"{committed_at.astimezone(UTC):%Y-%m-%d %H:%M:%SZ}"
 
 
 def format_value_summary(value: StateValue, width_max: int = SUMMARY_WIDTH_MAX) -> str:
-    """A value in one line of about `width_max` characters."""
+    """Summarize a value in one line of about `width_max` characters."""
     if isinstance(value, bytes):
         return f"<{len(value)} bytes>"
     if isinstance(value, Preview):
@@ -42,7 +42,7 @@ def format_value_summary(value: StateValue, width_max: int = SUMMARY_WIDTH_MAX) 
 
 
 def one_line(text: str) -> str:
-    """The text with what would break a line written as escapes."""
+    """Escape newlines, carriage returns and tabs."""
     return text.translate(_ESCAPES)
 
 

@@ -1,6 +1,6 @@
-"""Lists the limits that the SDK checks before it sends; they equal the server's.
+"""The limits that the SDK checks before sending a request.
 
-The SDK never imports the server, so the numbers stand here again and a test compares them.
+The SDK never imports the server, so the values are repeated here and a test compares them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TRANSACTION_BYTES_MAX: Final = 3 * 1024 * 1024
 """Bytes of one encoded transaction."""
 
 METADATA_BYTES_MAX: Final = 16 * 1024
-"""UTF-8 bytes of all texts in a transaction's metadata."""
+"""UTF-8 bytes of all strings in a transaction's metadata."""
 
 METADATA_CAUSES_MAX: Final = 64
 """Commits that one transaction names as its causes."""
@@ -38,22 +38,22 @@ GET_MANY_KEYS_MAX: Final = 1024
 """Keys of one multi-key read."""
 
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Bytes of one gRPC message, either way."""
+"""Bytes of one gRPC message, in either direction."""
 
 EXCHANGE_CALLS_MAX: Final = 1024
 """Calls in one message of an exchange."""
 
 INTEGER_DIGITS_MAX: Final = 4300
-"""Decimal digits of an integer inside a value; only the SDK checks it, JSON itself has no limit."""
+"""Decimal digits of an integer inside a value. Only the SDK enforces this."""
 
 TTL_US_MIN: Final = 1_000_000
-"""Microseconds until a value that expires may do so at the earliest."""
+"""The shortest TTL of a value, in microseconds."""
 
 TTL_US_MAX: Final = 10 * 366 * 24 * 60 * 60 * 1_000_000
-"""Microseconds until a value that expires does so at the latest: ten years."""
+"""The longest TTL of a value, in microseconds: ten years."""
 
 LEASE_TTL_US_MIN: Final = 1_000_000
-"""Microseconds for which a lease lasts without renewal, at least."""
+"""The shortest TTL of a lease, in microseconds."""
 
 LEASE_TTL_US_MAX: Final = 24 * 60 * 60 * 1_000_000
-"""Microseconds for which a lease lasts without renewal, at most."""
+"""The longest TTL of a lease, in microseconds."""

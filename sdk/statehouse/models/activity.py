@@ -11,24 +11,36 @@ from statehouse.models.state import Model
 
 @dataclass(frozen=True, slots=True)
 class RecentAgent(Model):
-    """An agent with its last event, or a folder: what several agents begin with."""
+    """A recently active agent, or a group of agents that share a name prefix.
+
+    Attributes:
+        agent_id: The agent's name, or the group's prefix.
+        last: The latest event, with its first 10 operations on the agent or group, without values.
+        agents: The size of the group, capped at 1,000. It is 0 for a single agent; only then do the
+            remaining fields apply.
+        is_live: Whether any of the agent's keys has a value.
+        events: The number of its events.
+        first_commit_ts: Its first commit.
+        parent_id: The agent that it was forked from, or empty.
+    """
 
     agent_id: str
     last: ReplayEvent
-    """With its first 10 operations on the agent or folder, and without values."""
     agents: int = 0
-    """How many a folder has, 1,000 at most; 0: this is an agent, and the rest is about it."""
     is_live: bool = True
-    """Whether any of its keys holds a value."""
     events: int = 0
     first_commit_ts: int = 0
     parent_id: str = ""
-    """The agent that it was forked from."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecentAgents(Model):
-    """Agents and folders, the latest first; give ``next`` as ``before`` for more, None: no more."""
+    """One page of recently active agents.
+
+    Attributes:
+        agents: Agents and groups, latest first.
+        next: Pass it as `before` to get the next page. None on the last page.
+    """
 
     agents: tuple[RecentAgent, ...]
     next: int | None
@@ -36,18 +48,29 @@ class RecentAgents(Model):
 
 @dataclass(frozen=True, slots=True)
 class RecentRun(Model):
-    """A run with its first and its last event, without their operations."""
+    """A summary of one run.
+
+    Attributes:
+        run_id: The run's id.
+        first: Its first event, without operations.
+        last: Its last event, without operations.
+        agents: The first 10 agents that it wrote to.
+    """
 
     run_id: str
     first: ReplayEvent
     last: ReplayEvent
     agents: tuple[str, ...]
-    """The first 10 that it wrote to."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecentRuns(Model):
-    """Runs, the latest first; give ``next`` as ``before`` for more, None: there are no more."""
+    """One page of recent runs.
+
+    Attributes:
+        runs: The runs, latest first.
+        next: Pass it as `before` to get the next page. None on the last page.
+    """
 
     runs: tuple[RecentRun, ...]
     next: int | None
@@ -55,13 +78,18 @@ class RecentRuns(Model):
 
 @dataclass(frozen=True, slots=True)
 class Activity(Model):
-    """How many events an agent had in each of equal stretches of time."""
+    """A histogram of an agent's events over time buckets of equal length.
+
+    Attributes:
+        counts: The number of events in each bucket.
+        points: The last commit_ts before each bucket, followed by the last one of the final bucket.
+        start: The start of the first bucket, or None if there are no events.
+        end: The end of the last bucket, or None if there are no events.
+        events: The agent's total number of events up to the end.
+    """
 
     counts: tuple[int, ...]
     points: tuple[int, ...]
-    """The last commit_ts before each stretch, and that of the last one."""
     start: datetime | None
     end: datetime | None
-    """None: the agent has no events there."""
     events: int
-    """All of the agent up to the end."""

@@ -15,10 +15,13 @@ from statehouse.models.state import (
 
 @dataclass(frozen=True, slots=True)
 class Grant(Model):
-    """What may be done with some agents of a namespace.
+    """Permissions on a set of agents.
 
-    verbs: of read, write, erase, operate and admin. namespace: empty for everything. agents: how
-    their names begin; exact: only the agent of this very name.
+    Attributes:
+        verbs: Any of `read`, `write`, `erase`, `operate` and `admin`.
+        namespace: The namespace, or empty for all namespaces.
+        agents: A prefix of agent names.
+        exact: Whether `agents` is a complete name instead of a prefix.
     """
 
     verbs: tuple[str, ...]
@@ -28,7 +31,18 @@ class Grant(Model):
 
     @classmethod
     def on(cls, scope: str, *verbs: str) -> Grant:
-        """The grant for ``namespace/agent``, ``namespace/beginning*``, or ``*`` for everything."""
+        """Build a grant from a scope string.
+
+        Args:
+            scope: `namespace/agent`, `namespace/prefix*`, or `*` for everything.
+            *verbs: The permissions to grant.
+
+        Returns:
+            The grant.
+
+        Raises:
+            InvalidRequestError: The scope is malformed.
+        """
         if scope == "*":
             return cls(verbs)
         namespace, slash, agents = scope.partition("/")
@@ -47,11 +61,16 @@ class Grant(Model):
 
 @dataclass(frozen=True, slots=True)
 class AccessToken(Model):
-    """What the cluster knows of a token; expires_at_us: microseconds since 1970, 0: it lasts."""
+    """The stored record of a token. It does not contain the secret.
+
+    Attributes:
+        token_id: The id to pass to `revoke_token`.
+        digest: The token's SHA-256, in hexadecimal.
+        expires_at_us: The expiry in microseconds since the Unix epoch, or 0 for none.
+    """
 
     token_id: str
     digest: str
-    """The SHA-256 of the token, in hexadecimal digits."""
     expires_at_us: int = 0
 
     def __str__(self) -> str:
@@ -62,7 +81,16 @@ class AccessToken(Model):
 
 @dataclass(frozen=True, slots=True)
 class User(Model):
-    """Somebody who may do what the roles say, since the commit that set it."""
+    """A user of the cluster.
+
+    Attributes:
+        name: The user's name.
+        roles: The names of the roles that give the user permissions.
+        tokens: The user's tokens.
+        version: The version of this record.
+        commit_ts: The commit that last changed it.
+        committed_at: The time of that commit.
+    """
 
     name: str
     roles: tuple[str, ...] = ()
@@ -74,10 +102,15 @@ class User(Model):
 
 @dataclass(frozen=True, slots=True)
 class Quota(Model):
-    """How much each user of a role may ask of a node; 0: as much as others leave.
+    """Limits for each user of a role, per node.
 
-    reads_per_s: all calls that are no commits. bytes_per_s: of transactions, and as many of
-    answers. Of a user's roles the lowest numbers count.
+    0 means no limit. If a user has several roles, the lowest limit applies.
+
+    Attributes:
+        commits_per_s: Commits per second.
+        reads_per_s: All other calls per second.
+        bytes_per_s: Transaction bytes per second, and separately response bytes per second.
+        watchers: Concurrent watches.
     """
 
     commits_per_s: int = 0
@@ -86,8 +119,8 @@ class Quota(Model):
     watchers: int = 0
 
     def __str__(self) -> str:
-        given = {name: getattr(self, name) for name in self.__slots__}
-        return ", ".join(f"{name} = {number}" for name, number in given.items() if number)
+        limits = {name: getattr(self, name) for name in self.__slots__}
+        return ", ".join(f"{name} = {number}" for name, number in limits.items() if number)
 
 
 NO_QUOTA: Final = Quota()
@@ -95,7 +128,16 @@ NO_QUOTA: Final = Quota()
 
 @dataclass(frozen=True, slots=True)
 class Role(Model):
-    """A named list of grants; commit_ts 0: it is built in."""
+    """A named set of grants.
+
+    Attributes:
+        name: The role's name.
+        grants: Its permissions.
+        quota: The limits for each of its users.
+        version: The version of this record.
+        commit_ts: The commit that last changed it, or 0 for a built-in role.
+        committed_at: The time of that commit.
+    """
 
     name: str
     grants: tuple[Grant, ...]
@@ -107,7 +149,14 @@ class Role(Model):
 
 @dataclass(frozen=True, slots=True)
 class UserChange(Model):
-    """A user was made, changed or removed."""
+    """A user was created, updated or deleted.
+
+    Attributes:
+        name: The user's name.
+        roles: The user's roles after the change.
+        tokens: The user's tokens after the change.
+        deleted: Whether the user was deleted.
+    """
 
     kind: ClassVar = "user"
     name: str
@@ -124,7 +173,14 @@ class UserChange(Model):
 
 @dataclass(frozen=True, slots=True)
 class RoleChange(Model):
-    """A role was made, changed or removed."""
+    """A role was created, updated or deleted.
+
+    Attributes:
+        name: The role's name.
+        grants: Its grants after the change.
+        deleted: Whether the role was deleted.
+        quota: Its quota after the change.
+    """
 
     kind: ClassVar = "role"
     name: str
@@ -139,10 +195,14 @@ class RoleChange(Model):
 
 @dataclass(frozen=True, slots=True)
 class RevocationChange(Model):
-    """A certificate was banned, or (deleted) counts again.
+    """Certificates were revoked, or a revocation was undone.
 
-    With an owner, as user/NAME or node/NAME: all of theirs that are valid from before a second
-    since 1970.
+    Attributes:
+        serial: The serial number, if a single certificate is affected.
+        deleted: Whether the revocation was undone.
+        owner: `user/NAME` or `node/NAME`, if all earlier certificates of an owner are affected.
+        issued_before_s: With `owner`: covers certificates whose validity starts before this Unix
+            time.
     """
 
     kind: ClassVar = "ban"
@@ -154,27 +214,38 @@ class RevocationChange(Model):
     def __str__(self) -> str:
         what = f"certificate {self.serial}"
         if self.owner:
-            began = datetime_of_us(self.issued_before_s * 10**6)
-            when = f" issued before {began:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
+            cutoff = datetime_of_us(self.issued_before_s * 10**6)
+            when = f" issued before {cutoff:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
             what = f"certificates of {self.owner}{when}"
         return f"{what} {'unrevoked' if self.deleted else 'revoked'}"
 
 
 @dataclass(frozen=True, slots=True)
 class Access(Model):
-    """Who may do what. Without users nobody is asked."""
+    """The access control configuration. It is not enforced while there are no users.
+
+    Attributes:
+        users: All users.
+        roles: All roles.
+        revoked_serials: The serial numbers of revoked certificates.
+        revoked_owners: The revocations that cover all earlier certificates of an owner.
+    """
 
     users: tuple[User, ...]
     roles: tuple[Role, ...]
     revoked_serials: tuple[str, ...] = ()
-    """The numbers of certificates that count no more."""
     revoked_owners: tuple[RevocationChange, ...] = ()
-    """Whose certificates count no more if they began before a moment."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessCheck(Model):
-    """Whether a user may do something, and the roles that allow it."""
+    """The result of `check_access`.
+
+    Attributes:
+        user: The user that was checked.
+        allowed: Whether the user has the permission.
+        roles: The roles that grant it.
+    """
 
     user: str
     allowed: bool

@@ -1,4 +1,4 @@
-"""Describes a cluster as its nodes report it."""
+"""Cluster status, membership and backup metadata."""
 
 from __future__ import annotations
 
@@ -10,11 +10,19 @@ from statehouse.models.state import Model
 
 @dataclass(frozen=True, slots=True)
 class Member(Model):
-    """One member, as the answering node sees it.
+    """A cluster member, as seen by the responding node.
 
-    Only the leader knows `match_index`, and `problem`: why the member cannot store the state that
-    it needs, such as a disk without room. `level` is the highest feature level that its program
-    knows, 0 while it is not connected.
+    Attributes:
+        name: The node's name.
+        node_uuid: The node's unique id.
+        peer_address: Its address for Raft traffic.
+        client_address: Its address for clients.
+        voter: Whether it counts toward the quorum.
+        connected: Whether the responding node is connected to it.
+        match_index: The last log index known to be replicated to it. Reported only by the leader.
+        problem: Why it cannot store the state that it needs, such as a full disk. Reported only by
+            the leader.
+        level: The highest feature level that its release supports, or 0 while it is disconnected.
     """
 
     name: str
@@ -30,14 +38,39 @@ class Member(Model):
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus(Model):
-    """What one node knows of itself and its cluster; nothing of it is confirmed by a majority.
+    """One node's view of itself and its cluster. It is not confirmed by a quorum.
 
-    role is leader, follower, candidate, joiner or removed; lifecycle is the phase of the node
-    (starting, serving, ...); an empty leader_name: none is known.
+    Attributes:
+        address: The address that responded.
+        name: The node's name.
+        node_uuid: The node's unique id.
+        cluster_id: The cluster's unique id.
+        role: `leader`, `follower`, `candidate`, `joiner` or `removed`.
+        lifecycle: The node's phase, such as `starting` or `serving`.
+        term: The current Raft term.
+        leader_name: The leader's name, or empty if no leader is known.
+        leader_address: The leader's client address.
+        members: All members of the cluster.
+        log_first_index: The first index in the node's Raft log.
+        log_last_index: The last index in the node's Raft log.
+        commit_index: The last log index known to be committed.
+        applied_index: The last log index applied to the state.
+        commit_ts: The last applied commit.
+        committed_at: The time of that commit.
+        chain_head: The hash chain's value at that commit.
+        version: The server's release.
+        git_sha: The revision that it was built from.
+        level: The cluster's feature level, which all members support.
+        erased_through: Values erased up to this commit_ts are gone from the node's files.
+        expiry_fault: Why values with a TTL are not expiring. Reported only by the leader.
+        epoch: The first component of fencing tokens. It is 0 until a restore or recovery.
+        restored_from: The id of the cluster that this one was restored from.
+        restored_at: The last commit taken over from that cluster.
+        certificate_issuer: The CA that signed the node's certificate, or empty without TLS.
+        certificate_expires_at: When that certificate expires.
     """
 
     address: str
-    """Where the answer came from."""
     name: str
     node_uuid: str
     cluster_id: str
@@ -57,25 +90,26 @@ class NodeStatus(Model):
     version: str
     git_sha: str
     level: int = 0
-    """The cluster's feature level: what all its members know."""
     erased_through: int = 0
-    """The values of erasures up to this commit_ts are in none of its files."""
     expiry_fault: str = ""
-    """Told by the leader only: why values with a ttl do not expire now."""
     epoch: int = 0
-    """The first number of fencing tokens; 0 until a restore or a recovery raises it."""
     restored_from: str = ""
-    """The id of the cluster before this one."""
     restored_at: int = 0
-    """The last commit taken over from it."""
     certificate_issuer: str = ""
-    """The authority that signed the node's certificate; empty if it has none."""
     certificate_expires_at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class AddProgress(Model):
-    """How far a new member is: phase is preparing, snapshot, catching_up or voting (a member)."""
+    """The progress of adding a member.
+
+    Attributes:
+        phase: `preparing`, `snapshot`, `catching_up`, or `voting` once it is a member.
+        bytes_sent: Snapshot bytes sent so far.
+        bytes_total: The snapshot's size.
+        entries_behind: The log entries that the node still lacks.
+        member: The new member, once it is known.
+    """
 
     phase: str
     bytes_sent: int
@@ -86,7 +120,13 @@ class AddProgress(Model):
 
 @dataclass(frozen=True, slots=True)
 class StateFile(Model):
-    """One file of a node's state; a table has a fingerprint that no other table ever has."""
+    """One file of a node's state.
+
+    Attributes:
+        name: The file's name.
+        size_bytes: Its size.
+        fingerprint: For a table file, an identifier that no other table ever has.
+    """
 
     name: str
     size_bytes: int
@@ -95,7 +135,19 @@ class StateFile(Model):
 
 @dataclass(frozen=True, slots=True)
 class StateCopy(Model):
-    """What `stream_backup` copies: all commits of a cluster up to `commit_ts`."""
+    """The manifest of a `stream_backup`, which covers all commits up to `commit_ts`.
+
+    Attributes:
+        cluster_id: The cluster's unique id.
+        node_name: The name of the node that was copied.
+        node_uuid: That node's unique id.
+        commit_ts: The last commit in the copy.
+        committed_at_us: Its time, in microseconds since the Unix epoch.
+        chain_head: The hash chain's value at that commit.
+        store_format: The version of the storage format.
+        files: The files of the copy.
+        level: The feature level of the state.
+    """
 
     cluster_id: str
     node_name: str
@@ -106,12 +158,17 @@ class StateCopy(Model):
     store_format: int
     files: tuple[StateFile, ...]
     level: int = 0
-    """The feature level of the state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader(Model):
-    """The leader after a transfer."""
+    """The leader after a leadership transfer.
+
+    Attributes:
+        name: The node's name.
+        address: Its client address.
+        term: The Raft term in which it leads.
+    """
 
     name: str
     address: str

@@ -1,4 +1,4 @@
-"""Compares two values, or two states."""
+"""Differences between two values or two states."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Absent(Enum):
 
 
 ABSENT: Final = Absent.ABSENT
-"""There is no such key or field. None is a value."""
+"""Marks a key or field that does not exist, because None is a valid value."""
 
 
 ChangeKind = Literal["added", "removed", "changed"]
@@ -35,11 +35,16 @@ ChangeKind = Literal["added", "removed", "changed"]
 
 @dataclass(frozen=True, slots=True)
 class FieldChange:
-    """One field of a value, or the whole of it (path ""), that differs.
+    """A difference in one field of a value.
 
-    path reads like ``plan.steps[2].name``; steps are its parts, names and places. before or after
-    is ABSENT where the field does not exist. Made one after the other, in order, the changes of a
-    value turn the one into the other.
+    Applying a value's changes in order turns the old value into the new one.
+
+    Attributes:
+        path: The field's location, such as `plan.steps[2].name`. Empty for the entire value.
+        kind: `added`, `removed` or `changed`.
+        before: The old value, or `ABSENT`.
+        after: The new value, or `ABSENT`.
+        steps: The components of `path`: field names and list indexes.
     """
 
     path: str
@@ -55,17 +60,27 @@ class FieldChange:
         return f"{_SIGNS[self.kind]} {path}: {' -> '.join(map(format_value_summary, sides))}"
 
     def to_dict(self) -> dict[str, Any]:
-        """path, kind, and before and after where there is one."""
-        facts: dict[str, Any] = {"path": self.path, "kind": self.kind}
+        """Return `path` and `kind`, and `before` and `after` if they exist."""
+        result: dict[str, Any] = {"path": self.path, "kind": self.kind}
         for name, value in (("before", self.before), ("after", self.after)):
             if value is not ABSENT:
-                told = value_to_dict(value).items()
-                facts |= {name + key.removeprefix("value"): part for key, part in told}
-        return facts
+                encoded = value_to_dict(value).items()
+                result |= {name + key.removeprefix("value"): part for key, part in encoded}
+        return result
 
 
 def json_diff(before: Any, after: Any) -> tuple[FieldChange, ...]:
-    """The changes that turn one value into the other, in the order of the fields."""
+    """Compare two values field by field.
+
+    Field order is ignored, lists are compared by index, and `1`, `1.0` and `True` all differ.
+
+    Args:
+        before: The old value, or `ABSENT`.
+        after: The new value, or `ABSENT`.
+
+    Returns:
+        The changes that turn `before` into `after`, in field order.
+    """
     return tuple(
         FieldChange(_path_text(steps), _kind(old, new), old, new, steps)
         for steps, old, new in _differences(before, after)
@@ -77,21 +92,21 @@ def _path_text(steps: tuple[str | int, ...]) -> str:
     return "".join(map(step_text, steps)).removeprefix(".")
 
 
-def same(one: Any, other: Any) -> bool:
-    """Whether two values are equal as JSON is read, or as bytes."""
-    return next(_differences(one, other), None) is None
+def same(left: Any, other: Any) -> bool:
+    """Return whether two values are equal as JSON or as bytes."""
+    return next(_differences(left, other), None) is None
 
 
 def _differences(before: Any, after: Any) -> Iterator[tuple[tuple[str | int, ...], Any, Any]]:
-    """The steps to each place that differs, and what is there before and after."""
-    # A stack, as values may be nested deeper than the interpreter can recurse.
+    """Yield the path, old value and new value of each difference."""
+    # Iterative, because values may be nested deeper than the recursion limit.
     pending: list[tuple[tuple[str | int, ...], Any, Any]] = [((), before, after)]
     while pending:
         steps, old, new = pending.pop()
         if isinstance(old, dict) and isinstance(new, dict):
             pending += reversed([((*steps, name), *pair) for name, pair in _fields(old, new)])
         elif isinstance(old, list) and isinstance(new, list):
-            pending += reversed([((*steps, place), *pair) for place, pair in _places(old, new)])
+            pending += reversed([((*steps, index), *pair) for index, pair in _items(old, new)])
         elif not _same_leaf(old, new):
             yield steps, old, new
 
@@ -101,13 +116,13 @@ def _fields(old: dict[str, Any], new: dict[str, Any]) -> list[tuple[str, tuple[A
     return [(name, (old.get(name, ABSENT), new.get(name, ABSENT))) for name in names]
 
 
-def _places(old: list[Any], new: list[Any]) -> list[tuple[int, tuple[Any, Any]]]:
-    """Removals run from the end, so that they do not shift earlier places."""
+def _items(old: list[Any], new: list[Any]) -> list[tuple[int, tuple[Any, Any]]]:
+    """Pair list items by index. Removals run backwards so that they do not shift indexes."""
     common = min(len(old), len(new))
-    places = [(place, (old[place], new[place])) for place in range(common)]
-    places += [(place, (old[place], ABSENT)) for place in reversed(range(common, len(old)))]
-    places += [(place, (ABSENT, new[place])) for place in range(common, len(new))]
-    return places
+    pairs = [(index, (old[index], new[index])) for index in range(common)]
+    pairs += [(index, (old[index], ABSENT)) for index in reversed(range(common, len(old)))]
+    pairs += [(index, (ABSENT, new[index])) for index in range(common, len(new))]
+    return pairs
 
 
 def _same_leaf(old: Any, new: Any) -> bool:
@@ -126,7 +141,13 @@ def _kind(old: Any, new: Any) -> ChangeKind:
 
 @dataclass(frozen=True, slots=True)
 class KeyChange(Model):
-    """A key that differs between two states; None: it does not exist there."""
+    """A key that differs between two states.
+
+    Attributes:
+        key: The key.
+        before: Its record in the first state, or None if it does not exist there.
+        after: Its record in the second state, or None if it does not exist there.
+    """
 
     key: str
     before: StateResult | None
@@ -134,27 +155,33 @@ class KeyChange(Model):
 
     @property
     def kind(self) -> ChangeKind:
-        """added, removed or changed."""
+        """`added`, `removed` or `changed`."""
         return _kind(value_or_absent(self.before), value_or_absent(self.after))
 
     @property
     def fields(self) -> tuple[FieldChange, ...]:
-        """What differs within the value; the order of fields does not count."""
+        """The differences within the value, ignoring field order."""
         return json_diff(value_or_absent(self.before), value_or_absent(self.after))
 
     def to_dict(self) -> dict[str, Any]:
-        """key, kind, before, after; of a changed key the fields too."""
-        facts = {"key": self.key, "kind": self.kind} | Model.to_dict(self)
+        """Return `key`, `kind`, `before` and `after`, and `fields` for a changed key."""
+        result = {"key": self.key, "kind": self.kind} | Model.to_dict(self)
         if self.kind == "changed":
-            facts["fields"] = [change.to_dict() for change in self.fields]
-        return facts
+            result["fields"] = [change.to_dict() for change in self.fields]
+        return result
 
 
 @dataclass(frozen=True, slots=True)
 class Diff(Model):
-    """What differs between an agent's state at a and, at b, its own or another agent's.
+    """The differences between two states. It is truthy if there are any.
 
-    a and b are commit_ts; keys are in bytewise order. A Diff is true when something differs.
+    Attributes:
+        namespace: The agents' namespace.
+        agent_id: The agent of the first state.
+        other: The agent of the second state.
+        a: The commit_ts of the first state.
+        b: The commit_ts of the second state.
+        keys: The keys that differ, in bytewise order.
     """
 
     namespace: str
@@ -166,12 +193,12 @@ class Diff(Model):
 
     @property
     def added(self) -> tuple[KeyChange, ...]:
-        """The keys that are there only at b."""
+        """The keys that exist only in the second state."""
         return tuple(change for change in self.keys if change.kind == "added")
 
     @property
     def removed(self) -> tuple[KeyChange, ...]:
-        """The keys that are there only at a."""
+        """The keys that exist only in the first state."""
         return tuple(change for change in self.keys if change.kind == "removed")
 
     @property
@@ -183,16 +210,16 @@ class Diff(Model):
         return bool(self.keys)
 
     def lines(self) -> list[str]:
-        """For people: ``+ key``, ``- key``, ``~ key`` and, below that, the fields that differ."""
+        """Return readable lines: `+ key`, `- key`, or `~ key` followed by its changed fields."""
         return [line for change in self.keys for line in _key_lines(change)]
 
     def to_json(self) -> str:
-        """The same as JSON text."""
+        """Return `to_dict()` as JSON text."""
         return json.dumps(self.to_dict(), ensure_ascii=False)
 
 
 def value_or_absent(result: StateResult | None) -> Any | Absent:
-    """The value that a key holds in a state; None: the key is not there."""
+    """Return a record's value, or `ABSENT` for None."""
     return ABSENT if result is None else result.value
 
 
@@ -207,6 +234,6 @@ def _key_lines(change: KeyChange) -> Iterator[str]:
         for field in change.fields:
             yield f"    {field}"
         return
-    only = before or after
-    if only is not None:
-        yield f"{sign} {key}  v{only.version}  {format_value_summary(only.value)}"
+    record = before or after
+    if record is not None:
+        yield f"{sign} {key}  v{record.version}  {format_value_summary(record.value)}"

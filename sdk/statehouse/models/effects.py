@@ -1,4 +1,4 @@
-"""Describes effects: what an agent did to the outside world, or began to do."""
+"""Records of an agent's external side effects."""
 
 from __future__ import annotations
 
@@ -22,10 +22,19 @@ LOST: Final = "lost"
 
 @dataclass(frozen=True, slots=True)
 class Effect(Model):
-    """One effect of a run, as it is recorded.
+    """The record of one effect in a run.
 
-    state is ``begun``, ``done`` (with its result), ``failed`` (with its error) or ``lost`` (its
-    record was erased or trimmed, so it may have finished).
+    Attributes:
+        run_id: The run that it belongs to.
+        name: The effect's name.
+        key: Distinguishes effects with the same name in one run.
+        arguments: The recorded arguments.
+        state: `begun`, `done`, `failed`, or `lost` if the record was erased or trimmed, in which
+            case the effect may have finished.
+        result: The action's result, if the state is `done`.
+        error: The failure message, if the state is `failed`.
+        commit_ts: The commit that recorded this state.
+        idempotency_key: The key passed to the action. Empty in records from earlier releases.
     """
 
     run_id: str
@@ -36,23 +45,21 @@ class Effect(Model):
     result: Any = None
     error: str = ""
     commit_ts: int = 0
-    """The commit that recorded this state."""
     idempotency_key: str = ""
-    """What its action was given; empty in records of earlier releases."""
 
     @property
     def has_ended(self) -> bool:
-        """Whether its outcome is on record."""
+        """Whether the outcome is recorded."""
         return self.state in (DONE, FAILED)
 
     @property
     def place(self) -> str:
-        """The key of the agent under which the effect is recorded."""
+        """The key under which the effect is recorded."""
         names = (self.run_id, self.name, self.key) if self.key else (self.run_id, self.name)
         return "effects/" + "/".join(quote(name, safe=" :@+,=") for name in names)
 
     def in_agent(self, namespace: str, agent_id: str) -> Effect:
-        """Returns the effect with its idempotency key.
+        """Return the effect with its idempotency key.
 
         The key is derived from names alone, so it survives the loss of the record.
         """
@@ -60,7 +67,7 @@ class Effect(Model):
         return replace(self, idempotency_key=sha256(names.encode()).hexdigest()[:32])
 
     def to_record(self) -> dict[str, Any]:
-        """What is recorded under `place`."""
+        """Return the value that is stored under `place`."""
         record = {"state": self.state, "arguments": self.arguments}
         if self.idempotency_key:
             record["idempotency_key"] = self.idempotency_key
@@ -72,23 +79,23 @@ class Effect(Model):
 
     @staticmethod
     def is_record_key(key: str) -> bool:
-        """Whether a key under ``effects/`` has the form of an effect's record."""
+        """Return whether a key under `effects/` has the form of an effect's record."""
         return key.count("/") in (2, 3)
 
     @classmethod
     def named(cls, place: str) -> Effect:
-        """The effect that is recorded under this key, without its arguments and state."""
+        """Parse a record's key into an effect without arguments or state."""
         _, run_id, name, *key = map(unquote, place.split("/"))
         return cls(run_id, name, "".join(key), None)
 
     @classmethod
     def of(cls, record: StateResult | KeyVersion) -> Effect:
-        """The effect in a record."""
+        """Decode a stored record."""
         return replace(cls.named(record.key), **record.value, commit_ts=record.commit_ts)
 
     def __str__(self) -> str:
-        which = f" {self.key!r}" if self.key else ""
-        return f"effect {self.name!r}{which} of run {self.run_id!r}"
+        key_suffix = f" {self.key!r}" if self.key else ""
+        return f"effect {self.name!r}{key_suffix} of run {self.run_id!r}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +111,7 @@ class EffectContext:
     token: LeaseToken
 
     def call(self, function: Callable[..., Any]) -> Any:
-        """Calls the function, with this context if it has a required positional parameter."""
+        """Call the function, passing this context if it has a required positional parameter."""
         try:
             first = next(iter(inspect.signature(function).parameters.values()))
         except (StopIteration, ValueError):  # Some built-in functions have no signature.

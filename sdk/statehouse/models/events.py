@@ -1,4 +1,4 @@
-"""Describes events: what a transaction did, who made it, and the proof of it."""
+"""Events: a transaction's operations, metadata and proof, and their text format."""
 
 from __future__ import annotations
 
@@ -30,7 +30,16 @@ from statehouse.values import StateValue
 
 @dataclass(frozen=True, slots=True)
 class Metadata(Model):
-    """Who made a transaction, why, and which earlier commits caused it."""
+    """Who made a transaction, why, and which earlier commits caused it.
+
+    Attributes:
+        actor: Who made the change, as stated by the client. It is not authenticated.
+        reason: Why the change was made.
+        run_id: The run that it belongs to.
+        tool_call_id: The tool call that made it.
+        caused_by: The commit_ts of each commit that caused it.
+        extra: Application-defined strings.
+    """
 
     actor: str = ""
     reason: str = ""
@@ -40,12 +49,12 @@ class Metadata(Model):
     extra: Mapping[str, str] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
-        """Only what was given."""
-        return {name: fact for name, fact in Model.to_dict(self).items() if fact}
+        """Return the fields that are set."""
+        return {name: value for name, value in Model.to_dict(self).items() if value}
 
 
 class MetadataFields(TypedDict, total=False):
-    """`Metadata` as it is given to what commits: who, why, in which run, caused by what."""
+    """The `Metadata` keyword arguments accepted by methods that commit."""
 
     actor: str
     reason: str
@@ -57,7 +66,7 @@ class MetadataFields(TypedDict, total=False):
 
 
 class TransactionFields(MetadataFields, total=False):
-    """What else a transaction is given, as `begin_transaction` tells."""
+    """`MetadataFields` and the other options of `begin_transaction`."""
 
     timeout_ms: int | None
     verified: bool
@@ -65,7 +74,12 @@ class TransactionFields(MetadataFields, total=False):
 
 @dataclass(frozen=True, slots=True)
 class LabelChange(Model):
-    """A label was set, or (commit_ts 0) deleted."""
+    """A label was set or deleted.
+
+    Attributes:
+        name: The label's name.
+        commit_ts: The commit that it points to, or 0 if it was deleted.
+    """
 
     kind: ClassVar = "label"
     name: str
@@ -77,7 +91,12 @@ class LabelChange(Model):
 
 @dataclass(frozen=True, slots=True)
 class ForkChange(Model):
-    """The agent began here, as its parent was at a commit_ts."""
+    """The agent was created as a fork.
+
+    Attributes:
+        parent_id: The agent that it was forked from.
+        commit_ts: The point in the parent's history.
+    """
 
     kind: ClassVar = "fork"
     parent_id: str
@@ -89,7 +108,15 @@ class ForkChange(Model):
 
 @dataclass(frozen=True, slots=True)
 class CursorChange(Model):
-    """A subscription's cursor was moved to a position, or deleted."""
+    """A subscription's cursor was moved or deleted.
+
+    Attributes:
+        name: The cursor's name.
+        position: The last acknowledged commit_ts.
+        agent_id: The subscribed agent, or empty for the whole namespace.
+        prefix: The subscribed key prefix.
+        deleted: Whether the cursor was deleted.
+    """
 
     kind: ClassVar = "cursor"
     name: str
@@ -114,17 +141,24 @@ class RemovalChange(Model):
 
 @dataclass(frozen=True, slots=True)
 class ErasureChange(Model):
-    """Values were erased: of one key or all with a prefix; before: what earlier commits wrote."""
+    """Values were erased.
+
+    Attributes:
+        key: The erased key, or empty if `prefix` selects the keys.
+        prefix: The prefix of the erased keys.
+        before: If not 0, only values written before this commit_ts were erased.
+        through: If an ancestor erased after the replayed fork was created, the last commit_ts that
+            the fork inherited from it. Otherwise 0.
+    """
 
     kind: ClassVar = "erasure"
     key: str = ""
     prefix: str = ""
     before: int = 0
     through: int = 0
-    """If an ancestor erased after the replayed fork began: the last commit_ts inherited from it."""
 
     def covers(self, key: str, commit_ts: int) -> bool:
-        """Whether this erases a version that the same replay delivered earlier.
+        """Return whether this erases a version that the same replay delivered earlier.
 
         Args:
             key: The key of that version.
@@ -134,13 +168,19 @@ class ErasureChange(Model):
         return is_selected and not (0 < self.before <= commit_ts or 0 < self.through < commit_ts)
 
     def __str__(self) -> str:
-        which = f"key {self.key}" if self.key else f"keys {self.prefix}*"
-        return f"erased {which}" + (f" before {self.before}" if self.before else "")
+        selection = f"key {self.key}" if self.key else f"keys {self.prefix}*"
+        return f"erased {selection}" + (f" before {self.before}" if self.before else "")
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseChange(Model):
-    """Somebody took a lease, or (ttl_us 0) it ended; without a name: a claim of the agent."""
+    """A lease was acquired, or it ended.
+
+    Attributes:
+        name: The lease's name, or empty for a claim.
+        holder: The name that the holder gave.
+        ttl_us: Its TTL in microseconds, or 0 if it was released, was revoked or expired.
+    """
 
     kind: ClassVar = "lease"
     name: str
@@ -148,13 +188,23 @@ class LeaseChange(Model):
     ttl_us: int
 
     def __str__(self) -> str:
-        what = f"lease {self.name}" if self.name else "claim"
-        return f"{what} " + (f"taken by {self.holder}" if self.ttl_us else "ended")
+        subject = f"lease {self.name}" if self.name else "claim"
+        return f"{subject} " + (f"taken by {self.holder}" if self.ttl_us else "ended")
 
 
 @dataclass(frozen=True, slots=True)
 class RuleChange(Model):
-    """A rule of retention was set or deleted; versions and duration_us 0: everything is kept."""
+    """A retention rule was set or deleted.
+
+    If `versions` and `duration_us` are both 0, the rule keeps everything.
+
+    Attributes:
+        agent_prefix: The prefix of the agents that it applies to.
+        key_prefix: The prefix of the keys that it applies to.
+        versions: The number of versions to keep per key.
+        duration_us: Microseconds for which superseded versions are kept.
+        deleted: Whether the rule was deleted.
+    """
 
     kind: ClassVar = "rule"
     agent_prefix: str
@@ -180,62 +230,79 @@ SystemChange = (
     | RoleChange
     | RevocationChange
 )
-"""Recorded in the same history as keys."""
+"""A system record: a change that is stored in the same history as key writes."""
 
 CHANGE_TYPES: Final[dict[str, type[SystemChange]]] = {
-    one.kind: one for one in get_args(SystemChange)
+    change.kind: change for change in get_args(SystemChange)
 }
 
 ACTIONS: Final = {1: "append", 2: "add", 3: "create", 5: "expire"}
-"""What transactions ask for besides plain writes and deletes, by its number in events."""
+"""Operations other than plain writes and deletes, by their number in events."""
 
 
-# Not frozen, as a replay makes very many: that would make each ten times as expensive.
+# Not frozen: replays create many of these, and frozen ones cost ten times as much to build.
 @dataclass(slots=True, unsafe_hash=True)
 class Operation:
-    """One write or delete of a replayed event. A delete has value None; so may a write.
+    """One write, delete or system record of an event.
 
-    The record of a label, a fork or a cursor has a ``mark``, and neither key nor value.
+    Attributes:
+        key: The key, or empty for a system record.
+        value: The JSON value or bytes, or a `Preview` if one was requested. None for a delete, but
+            None can also be written: check `deleted`.
+        version: The version that the operation created.
+        deleted: Whether it is a delete.
+        namespace: The agent's namespace.
+        agent_id: The agent that was written to.
+        mark: The system record, such as a `LabelChange`. None for a write or delete.
+        before: The key's previous record, if the replay used `with_before`.
+        erased: Whether the value was erased.
+        trimmed: Whether retention removed the value.
+        action: `append`, `add` (an increment), `create` or `expire`. Empty for a plain write or
+            delete.
     """
 
     key: str
     value: Any
-    """JSON or bytes, as it was written; a `Preview` where the read asked for one."""
     version: int
     deleted: bool = False
     namespace: str = "default"
     agent_id: str = ""
     mark: SystemChange | None = None
     before: StateResult | None = None
-    """What the key held, in a replay ``with_before``."""
     erased: bool = False
-    """There was a value, and it was erased."""
     trimmed: bool = False
-    """There was a value, and by a rule of retention it is no longer kept."""
     action: str = ""
-    """How the value came to be, if not by a plain write or delete: see `ACTIONS`."""
 
     def to_dict(self, *, scope: bool = False) -> dict[str, Any]:
-        """key, value, version, deleted, any action; for a mark: mark, version; `scope`: whose."""
-        facts: dict[str, Any] = {}
+        """Return the operation as a JSON-compatible dict.
+
+        Args:
+            scope: Include `namespace` and `agent_id`.
+        """
+        result: dict[str, Any] = {}
         if scope:
-            facts = {"namespace": self.namespace, "agent_id": self.agent_id}
+            result = {"namespace": self.namespace, "agent_id": self.agent_id}
         if self.mark is not None:
             mark = {"kind": self.mark.kind, **self.mark.to_dict()}
-            return facts | {"mark": mark, "version": self.version}
-        facts |= {"key": self.key, **value_to_dict(self.value)}
+            return result | {"mark": mark, "version": self.version}
+        result |= {"key": self.key, **value_to_dict(self.value)}
         if self.before is not None:
-            facts["before"] = self.before.to_dict()
-        facts |= {"version": self.version, "deleted": self.deleted}
-        rare = {"erased": self.erased, "trimmed": self.trimmed, "action": self.action}
-        return facts | {name: fact for name, fact in rare.items() if fact}
+            result["before"] = self.before.to_dict()
+        result |= {"version": self.version, "deleted": self.deleted}
+        optional = {"erased": self.erased, "trimmed": self.trimmed, "action": self.action}
+        return result | {name: value for name, value in optional.items() if value}
 
 
 @dataclass(frozen=True, slots=True)
 class Read(Model):
-    """A key that a transaction had read, and the commit that made the version it read.
+    """A key that a transaction read.
 
-    version and commit_ts are 0 if the key did not exist; commit_ts alone, if it was trimmed.
+    Attributes:
+        namespace: The agent's namespace.
+        agent_id: The agent that owns the key.
+        key: The key.
+        version: The version that was read, or 0 if the key did not exist.
+        commit_ts: The commit that wrote that version, or 0 if there is none or it was trimmed.
     """
 
     namespace: str
@@ -247,9 +314,16 @@ class Read(Model):
 
 @dataclass(frozen=True, slots=True)
 class ReadRange(Model):
-    """A list or scan that a transaction had read, as of a commit_ts.
+    """A key range that a transaction listed or scanned.
 
-    It held the keys with the prefix behind `after`, up to `last`; "" stands for either end.
+    Attributes:
+        namespace: The agent's namespace.
+        agent_id: The agent that was read.
+        prefix: The key prefix.
+        after: The exclusive start of the range, or empty if it is unbounded.
+        last: The inclusive end of the range, or empty if it is unbounded.
+        reverse: Whether the scan ran in descending order.
+        commit_ts: The state that was read.
     """
 
     namespace: str
@@ -273,21 +347,26 @@ class ReadRange(Model):
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """The input of an event's hash, and the stored bytes of its values.
+    """The inputs needed to recompute an event's hash.
 
-    The hash is the SHA-256 of previous_hash and the SHA-256 of body; the body holds the SHA-256 of
-    each value behind its salt. Events that release 0.1.0 wrote have no salts, and their hash is the
-    SHA-256 of previous_hash and body.
+    The hash is `SHA-256(previous_hash + SHA-256(body))`, and the body holds `SHA-256(salt + value)`
+    for each value. Events written by release 0.1.0 have no salts, and their hash is
+    `SHA-256(previous_hash + body)`.
+
+    Attributes:
+        previous_hash: The hash of the preceding event.
+        body: The encoded event.
+        stored: The stored bytes of each operation's value. None for a delete or a system record.
+        salts: The salt of each operation.
+        trimmed_from: If the preceding events were trimmed, the first of them. Otherwise 0.
+        hash_before_trimmed: The hash chain's value before the trimmed events.
     """
 
     previous_hash: bytes
     body: bytes
     stored: tuple[bytes | None, ...] = ()
-    """One for each operation; None for a delete or a mark."""
     salts: tuple[bytes, ...] = ()
-    """One for each operation."""
     trimmed_from: int = 0
-    """The events from here on to the one before are no longer kept; 0: that one is."""
     hash_before_trimmed: bytes = b""
 
 
@@ -300,10 +379,23 @@ class Progress:
 
 @dataclass(slots=True, repr=False)
 class ReplayEvent:
-    """One committed transaction, with the operations of the replayed scope only.
+    """One committed transaction, limited to the operations in the replay's scope.
 
-    namespace and agent_id are those of the replay. In a replay wider than one agent they are empty:
-    see those of each operation. Printing an event gives its readable lines.
+    Printing an event shows one readable line per operation.
+
+    Attributes:
+        txn_id: The transaction's id.
+        commit_ts: The commit's sequence number.
+        operations: The operations in scope.
+        namespace: The replayed namespace. If it is empty, see each operation's.
+        agent_id: The replayed agent. If it is empty, see each operation's.
+        committed_at: The time of the commit.
+        metadata: The metadata that the client supplied.
+        hash: The SHA-256 hash chain over all events up to this one.
+        proof: The inputs of the hash, if the replay used `with_proof`.
+        reads: The keys that the transaction read, if the replay used `with_reads`.
+        ranges: The ranges that it read. `reads` includes the first 100 keys of each.
+        user: The authenticated user, or empty if the node did not require authentication.
     """
 
     txn_id: str
@@ -314,15 +406,10 @@ class ReplayEvent:
     committed_at: datetime | None = None
     metadata: Metadata = Metadata()
     hash: bytes = b""
-    """The SHA-256 over all events up to this one."""
     proof: Proof | None = None
-    """Only in a replay ``with_proof``."""
     reads: tuple[Read, ...] | None = None
-    """What the transaction had read, in a replay ``with_reads``."""
     ranges: tuple[ReadRange, ...] | None = None
-    """The lists among that; `reads` has the first 100 keys of each."""
     user: str = ""
-    """Who the client had proven to be; empty: its node did not ask. `actor` is its own word."""
 
     def to_dict(self) -> dict[str, Any]:
         """Return the event as a JSON-compatible dict. `user` is included only if it is set."""
@@ -336,8 +423,10 @@ class ReplayEvent:
             "agent_id": self.agent_id,
             "metadata": self.metadata.to_dict(),
             "hash": self.hash.hex(),
-            "operations": [one.to_dict(scope=not self.agent_id) for one in self.operations],
-            **{name: as_json(found) for name, found in context.items() if found is not None},
+            "operations": [
+                operation.to_dict(scope=not self.agent_id) for operation in self.operations
+            ],
+            **{name: as_json(items) for name, items in context.items() if items is not None},
         }
 
     def __repr__(self) -> str:
@@ -345,10 +434,15 @@ class ReplayEvent:
 
 
 def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
-    """The state of an agent after its events, from its first one on, in commit order.
+    """Rebuild an agent's state by applying its events.
 
-    A fork's events begin with its ancestors'. A removal deletes every key, and a key whose value
-    was erased holds nothing. The snapshot has the last event's commit_ts.
+    A removal deletes every key, and a key whose value was erased has no value.
+
+    Args:
+        events: All of the agent's events in commit order. A fork's begin with its ancestors'.
+
+    Returns:
+        The state at the last event's commit_ts.
     """
     records: dict[str, StateResult] = {}
     namespace, agent_id, commit_ts = "", "", 0
@@ -358,7 +452,7 @@ def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
             if operation.mark is not None:
                 records = _records_after(operation.mark, records)
                 continue
-            # A trimmed value was replaced later.
+            # A trimmed value was superseded by a later event.
             if operation.trimmed:
                 continue
             if operation.deleted or operation.erased:
@@ -377,7 +471,7 @@ def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
 
 
 def _records_after(mark: SystemChange, records: dict[str, StateResult]) -> dict[str, StateResult]:
-    """Returns the records that a mark leaves in place."""
+    """Return the records that remain after a system record."""
     if isinstance(mark, RemovalChange):
         return {}
     if not isinstance(mark, ErasureChange):
@@ -387,7 +481,7 @@ def _records_after(mark: SystemChange, records: dict[str, StateResult]) -> dict[
     }
 
 
-_WORDS: Final = (
+_KINDS_BY_PREFIX: Final = (
     ("tool/", "TOOL"),
     ("note/", "NOTE"),
     ("annotation/", "NOTE"),
@@ -397,18 +491,21 @@ _WORDS: Final = (
 
 
 def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
-    """One line for each operation: time, agent, change, actor and reason. Names are never cut."""
+    """Yield one line per operation: time, agent, change, actor and reason.
+
+    Names are never truncated.
+    """
     cause = format_metadata(event.metadata)
     if event.reads:
-        read = [one_line(f"{one.agent_id}/{one.key}") for one in event.reads]
-        cause.append(f"read {', '.join(read)}")
+        keys = [one_line(f"{read.agent_id}/{read.key}") for read in event.reads]
+        cause.append(f"read {', '.join(keys)}")
     for operation in event.operations:
-        fields = _head(event, operation)
+        fields = _header(event, operation)
         if operation.mark is not None:
             fields += ["MARK ", one_line(str(operation.mark))]
         else:
             key = one_line(operation.key)
-            fields += [f"{_word(operation):<5}", f"key={key:<20}", f"v={operation.version}"]
+            fields += [f"{_kind(operation):<5}", f"key={key:<20}", f"v={operation.version}"]
             fields += [] if operation.deleted else [_value_text(operation)]
             if operation.before is not None and operation.before.exists:
                 fields.append(f"was {format_value_summary(operation.before.value)}")
@@ -417,15 +514,15 @@ def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
 
 
 def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
-    """One text for each operation: its line, then the whole value, indented."""
+    """Yield one string per operation: a header line, then the full value, indented."""
     cause = format_metadata(event.metadata)
     for index, operation in enumerate(event.operations):
-        fields = _head(event, operation)
+        fields = _header(event, operation)
         if operation.mark is not None:
             fields += ["MARK", one_line(str(operation.mark))]
         else:
-            word = "DELETE" if operation.deleted else "WRITE"
-            fields += [word, f"key={one_line(operation.key)}"]
+            kind = "DELETE" if operation.deleted else "WRITE"
+            fields += [kind, f"key={one_line(operation.key)}"]
         fields += [f"by={operation.action}"] if operation.action else []
         fields += [f"v={operation.version}", f"txn={event.txn_id}", f"event={index}", *cause]
         line = "  ".join(fields)
@@ -435,7 +532,7 @@ def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
 
 
 def format_metadata(metadata: Metadata) -> list[str]:
-    """``who: why``, and the run and tool call, each only if it is there."""
+    """Return `actor: reason`, the run and the tool call, omitting those that are not set."""
     who = ": ".join(part for part in (metadata.actor, metadata.reason) if part)
     fields = [one_line(who)] if who else []
     fields += [f"run={one_line(metadata.run_id)}"] if metadata.run_id else []
@@ -443,7 +540,7 @@ def format_metadata(metadata: Metadata) -> list[str]:
     return fields
 
 
-def _head(event: ReplayEvent, operation: Operation) -> list[str]:
+def _header(event: ReplayEvent, operation: Operation) -> list[str]:
     namespace = event.namespace or operation.namespace
     agent_id = event.agent_id or operation.agent_id
     scope = [] if namespace == "default" else [f"ns={namespace}"]
@@ -457,10 +554,10 @@ def _value_text(operation: Operation) -> str:
     return format_value_summary(operation.value)
 
 
-def _word(operation: Operation) -> str:
-    for prefix, word in _WORDS:
+def _kind(operation: Operation) -> str:
+    for prefix, kind in _KINDS_BY_PREFIX:
         if operation.key.startswith(prefix):
-            return word
+            return kind
     return "DEL" if operation.deleted else "WRITE"
 
 

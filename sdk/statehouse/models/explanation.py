@@ -1,4 +1,4 @@
-"""Explains why a key has its value: the commits that led to it, as data and as a tree."""
+"""Provenance: the commits that led to a key's value, as data and as a printable tree."""
 
 from __future__ import annotations
 
@@ -14,11 +14,19 @@ from statehouse.models.state import Model
 
 @dataclass(frozen=True, slots=True)
 class ExplainedCommit(Model):
-    """One commit that led to a value; distance counts the steps from the commit that set it.
+    """One commit that led to a value.
 
-    Operations on the explained key have their value, and so have those that led to it; a long one
-    of these is a `Preview`. In all others it is None. reads: also the first 100 keys of each list
-    in ranges.
+    Attributes:
+        commit_ts: The commit's sequence number.
+        committed_at: The time of the commit.
+        txn_id: The transaction's id.
+        metadata: The metadata that the client supplied.
+        operations: Its operations. Those on the explained key have their value. So do those that
+            led to it, with long values as a `Preview`. All other values are None.
+        reads: The keys that it read, including the first 100 of each range.
+        distance: The number of steps from the commit that set the value.
+        ranges: The key ranges that it read.
+        trimmed: Whether retention removed its details.
     """
 
     commit_ts: int
@@ -30,20 +38,25 @@ class ExplainedCommit(Model):
     distance: int
     ranges: tuple[ReadRange, ...] = ()
     trimmed: bool = False
-    """By a rule of retention, nothing else is known of it any more."""
 
     def to_dict(self) -> dict[str, Any]:
-        """All fields by name."""
+        """Return the commit as a JSON-compatible dict."""
         operations = [operation.to_dict(scope=True) for operation in self.operations]
         return Model.to_dict(self) | {"operations": operations}
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The commits that led to the value of a key, back to the roots, by commit_ts.
+    """The commits that directly or indirectly led to a key's value.
 
-    root is the commit that set it; None: the key was not written by then. truncated: the most
-    distant commits are left out, for there are more than `limit`.
+    Attributes:
+        namespace: The agent's namespace.
+        agent_id: The agent that owns the key.
+        key: The explained key.
+        root: The commit that set the value, or None if the key had not been written.
+        commits: All commits by commit_ts, nearest first.
+        truncated: Whether the most distant commits were omitted because of `limit`.
+        served_at: The commit_ts of the state that was read.
     """
 
     namespace: str
@@ -55,20 +68,31 @@ class Explanation:
     served_at: int
 
     def causes_of(self, commit: ExplainedCommit | int) -> list[ExplainedCommit]:
-        """The commits named in its ``caused_by``, without those that are left out."""
+        """Return the commits in a commit's `caused_by`, except those that were omitted.
+
+        Args:
+            commit: One of `commits`, or its commit_ts.
+        """
         causes = self._commit(commit).metadata.caused_by
         return [self.commits[ts] for ts in causes if ts in self.commits]
 
     def reads_of(self, commit: ExplainedCommit | int) -> list[tuple[Read, ExplainedCommit | None]]:
-        """Its reads, each with the commit that made the version; None: none, or left out."""
+        """Return a commit's reads, each with the commit that wrote the version it read.
+
+        Args:
+            commit: One of `commits`, or its commit_ts.
+
+        Returns:
+            Pairs of read and commit. The commit is None if there is none or it was omitted.
+        """
         return [(read, self.commits.get(read.commit_ts)) for read in self._commit(commit).reads]
 
     def tree(self) -> list[str]:
-        """The explanation for people, one line for each commit; none appears twice."""
+        """Return the explanation as a readable tree, in which each commit is expanded once."""
         return list(_lines(self))
 
     def to_dict(self) -> dict[str, Any]:
-        """key, served_at, truncated, commits by distance."""
+        """Return the explanation as a JSON-compatible dict, with the nearest commit first."""
         return {
             "namespace": self.namespace,
             "agent_id": self.agent_id,
@@ -86,28 +110,28 @@ _WRITES_SHOWN: Final = 4
 
 
 class _Branch(NamedTuple):
-    """A line of the tree that is still to come: how it is led to, and what it is about."""
+    """A line of the tree that has not been printed yet."""
 
     lead: str
-    """What stands before it, and before all below it a continuation of that."""
+    """The line's indentation. `below` is that of its children."""
     below: str
-    how: str
+    label: str
     commit_ts: int | None
-    """None: it leads no further."""
+    """None for a leaf."""
 
 
 def _lines(explanation: Explanation) -> Iterator[str]:
-    """The commit that set the key, and below each commit its causes and what it had read."""
-    place = f"{explanation.agent_id}/{explanation.key}"
+    """Yield the commit that set the key and, under each commit, its causes and reads."""
+    location = f"{explanation.agent_id}/{explanation.key}"
     if explanation.root is None:
-        yield f"{place} was not written by commit_ts {explanation.served_at}"
+        yield f"{location} was not written by commit_ts {explanation.served_at}"
         return
     shown: set[int] = set()
-    # A stack and no recursion: a chain of causes may be longer than the interpreter likes.
-    pending = [_Branch("", "", f"{place} was set by ", explanation.root.commit_ts)]
+    # Iterative, because a chain of causes may be longer than the recursion limit.
+    pending = [_Branch("", "", f"{location} was set by ", explanation.root.commit_ts)]
     while pending:
         branch = pending.pop()
-        line = branch.lead + branch.how
+        line = branch.lead + branch.label
         if branch.commit_ts is None:
             yield line
             continue
@@ -125,10 +149,10 @@ def _lines(explanation: Explanation) -> Iterator[str]:
 
 
 def _branches(commit: ExplainedCommit, below: str) -> list[_Branch]:
-    ways: list[tuple[str, int | None]] = [
+    edges: list[tuple[str, int | None]] = [
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
-    ways += [(one_line(f"had listed {one} at {one.commit_ts}"), None) for one in commit.ranges]
+    edges += [(one_line(f"had listed {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
     by_commit: dict[int, list[Read]] = {}
     for read in commit.reads:
         is_trimmed = read.version > 0 and not read.commit_ts
@@ -136,18 +160,18 @@ def _branches(commit: ExplainedCommit, below: str) -> list[_Branch]:
     for commit_ts, reads in by_commit.items():
         named = ", ".join(_read_text(read) for read in reads)
         if commit_ts < 0:
-            ways.append((f"had read {named} (trimmed)", None))
+            edges.append((f"had read {named} (trimmed)", None))
         else:
-            ways.append((f"had read {named} " + ("of " if commit_ts else ""), commit_ts))
-    last = len(ways) - 1
+            edges.append((f"had read {named} " + ("of " if commit_ts else ""), commit_ts))
+    last = len(edges) - 1
     return [
         _Branch(
-            below + ("└─ " if place == last else "├─ "),
-            below + ("   " if place == last else "│  "),
-            how,
+            below + ("└─ " if index == last else "├─ "),
+            below + ("   " if index == last else "│  "),
+            label,
             commit_ts,
         )
-        for place, (how, commit_ts) in enumerate(ways)
+        for index, (label, commit_ts) in enumerate(edges)
     ]
 
 
@@ -163,9 +187,10 @@ def _commit_line(commit: ExplainedCommit, explanation: Explanation) -> str:
     parts += format_metadata(commit.metadata)
     # The explained key first, then what led to it.
     operations = sorted(
-        commit.operations, key=lambda one: (one.key != explanation.key, one.value is None)
+        commit.operations,
+        key=lambda operation: (operation.key != explanation.key, operation.value is None),
     )
-    parts += [_write_text(one, explanation) for one in operations[:_WRITES_SHOWN]]
+    parts += [_write_text(operation, explanation) for operation in operations[:_WRITES_SHOWN]]
     if len(operations) > _WRITES_SHOWN:
         parts.append(f"and {len(operations) - _WRITES_SHOWN} more")
     return "  ".join(parts)
@@ -174,12 +199,12 @@ def _commit_line(commit: ExplainedCommit, explanation: Explanation) -> str:
 def _write_text(operation: Operation, explanation: Explanation) -> str:
     if operation.mark is not None:
         return one_line(str(operation.mark))
-    place = one_line(f"{operation.agent_id}/{operation.key} v{operation.version}")
+    location = one_line(f"{operation.agent_id}/{operation.key} v{operation.version}")
     if operation.deleted:
-        return f"{place} deleted"
+        return f"{location} deleted"
     if operation.erased or operation.trimmed:
-        return f"{place} {'erased' if operation.erased else 'trimmed'}"
+        return f"{location} {'erased' if operation.erased else 'trimmed'}"
     names = explanation.agent_id, explanation.key
     if operation.value is None and (operation.agent_id, operation.key) != names:
-        return place  # It may be null, or left out.
-    return f"{place} = {format_value_summary(operation.value, VALUE_WIDTH_MAX)}"
+        return location  # The value may be null or omitted.
+    return f"{location} = {format_value_summary(operation.value, VALUE_WIDTH_MAX)}"

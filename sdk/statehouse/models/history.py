@@ -1,4 +1,4 @@
-"""Describes history: versions, blame, heads, labels, forks and cursors."""
+"""Versions, blame, heads, labels, forks, cursors and verification results."""
 
 from __future__ import annotations
 
@@ -13,13 +13,24 @@ from statehouse.models.state import Model
 
 @dataclass(frozen=True, slots=True)
 class KeyVersion(Model):
-    """One version of a key, and the commit that made it; a tombstone has exists False.
+    """One version of a key, and the commit that wrote it.
 
-    agent_id names the agent that was written to: for a fork's early versions, an ancestor.
+    Attributes:
+        value: The JSON value or bytes, or a `Preview` if one was requested.
+        version: The version number.
+        commit_ts: The commit that wrote it.
+        committed_at: The time of that commit.
+        exists: False for a tombstone.
+        txn_id: The transaction's id.
+        metadata: The transaction's metadata.
+        agent_id: The agent that was written to. For a version that a fork inherited, the ancestor.
+        key: The key.
+        erased: Whether the value was erased. The agent's events show when and by whom.
+        trimmed: Whether this entry stands for all versions up to the next entry, which retention
+            removed.
     """
 
     value: Any
-    """JSON or bytes, as it was written; a `Preview` where the read asked for one."""
     version: int
     commit_ts: int
     committed_at: datetime
@@ -29,14 +40,22 @@ class KeyVersion(Model):
     agent_id: str
     key: str = ""
     erased: bool = False
-    """There was a value, and it was erased; the events of the agent tell when and by whom."""
     trimmed: bool = False
-    """It stands for all versions up to the next one: by a rule they are no longer kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class FieldBlame(Model):
-    """The commit that gave a top-level field of an object the value it has."""
+    """The commit that gave a top-level field of an object its current value.
+
+    Attributes:
+        field: The field's name.
+        version: The version of the key that set it.
+        commit_ts: The commit that wrote that version.
+        committed_at: The time of that commit.
+        txn_id: The transaction's id.
+        metadata: The transaction's metadata.
+        agent_id: The agent that was written to.
+    """
 
     field: str
     version: int
@@ -49,7 +68,13 @@ class FieldBlame(Model):
 
 @dataclass(frozen=True, slots=True)
 class KeyBlame(Model):
-    """A live key, its last version, and the commit that set each field of an object."""
+    """Who last changed a live key and each of its fields.
+
+    Attributes:
+        key: The key.
+        last: Its latest version.
+        fields: The blame of each top-level field, if the value is an object.
+    """
 
     key: str
     last: KeyVersion
@@ -58,54 +83,80 @@ class KeyBlame(Model):
 
 @dataclass(frozen=True, slots=True)
 class Head(Model):
-    """Where history stood: its last commit, and the hash that chains all up to there.
+    """A checkpoint of the hash chain.
 
-    Keep one, and `verify_consistency` shows later that everything before it still is as it was.
+    Save one, and `verify_consistency` can later prove that the history before it is unchanged.
+
+    Attributes:
+        commit_ts: The latest commit when the head was taken.
+        chain_hash: The hash over all events up to that commit.
+        committed_at: The time of that commit.
+        cluster_id: The cluster that returned it. Ignored in comparisons.
     """
 
     commit_ts: int
     chain_hash: bytes
     committed_at: datetime | None = None
     cluster_id: str = field(default="", compare=False)
-    """The cluster that said so."""
 
 
 @dataclass(frozen=True, slots=True)
 class Label(Model):
-    """A name for a point of an agent, and the commit that set it."""
+    """A named point in an agent's history.
+
+    Attributes:
+        name: The label's name.
+        commit_ts: The commit that it points to.
+        version: The version of the label's record.
+        set_at: The commit that set the label.
+        set_at_time: The time of that commit.
+    """
 
     name: str
     commit_ts: int
     version: int
     set_at: int
-    """The commit_ts of the commit that set the label."""
     set_at_time: datetime
 
 
 @dataclass(frozen=True, slots=True)
 class ForkPoint(Model):
-    """Where a fork comes from: its parent's state at a commit_ts."""
+    """The origin of a fork.
+
+    Attributes:
+        agent_id: The fork.
+        parent_id: The agent that it was forked from.
+        commit_ts: The point in the parent's history.
+        forked_at: The commit that created the fork.
+    """
 
     agent_id: str
     parent_id: str
     commit_ts: int
     forked_at: int
-    """The commit that made the fork."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lineage(Model):
-    """Where an agent comes from, its own fork first, and which forks were made of it."""
+    """An agent's ancestors and direct forks.
+
+    Attributes:
+        agent_id: The agent.
+        ancestry: Its own fork point, then its parent's, and so on.
+        forks: Its forks, oldest first, at most 1,000.
+        removed_at: The commit that removed the previous generation of this name, or 0.
+    """
 
     agent_id: str
     ancestry: tuple[ForkPoint, ...]
     forks: tuple[ForkPoint, ...]
-    """The oldest first, at most 1,000."""
     removed_at: int = 0
-    """The commit that removed whoever had the agent's name before; 0: nobody had."""
 
     def levels(self) -> Iterator[tuple[str, int | None]]:
-        """The agent and each ancestor, with the last commit_ts of it that counts; None: all."""
+        """Yield the agent and each ancestor, with the last commit_ts visible from it.
+
+        For the agent itself that is None, meaning no bound.
+        """
         through: int | None = None
         yield self.agent_id, through
         for fork in self.ancestry:
@@ -115,24 +166,38 @@ class Lineage(Model):
 
 @dataclass(frozen=True, slots=True)
 class Cursor(Model):
-    """How far a named reader has come, and what it follows."""
+    """The stored position of a subscription.
+
+    Attributes:
+        name: The subscription's name.
+        position: All events in scope up to this commit_ts are acknowledged.
+        agent_id: The subscribed agent, or empty for the whole namespace.
+        prefix: The subscribed key prefix.
+        version: The version of the cursor's record.
+        set_at: The commit that last moved it.
+    """
 
     name: str
     position: int
-    """Everything in scope up to this commit_ts is done with."""
     agent_id: str
     prefix: str
     version: int
     set_at: int
-    """The commit that moved it last."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verification(Model):
-    """The progress of a node that checks its own history.
+    """A progress report from a node that is verifying its own history.
 
-    The last one has `finished` set. If `ok` is False, bad_commit_ts is the first event that does
-    not agree, and fault describes it.
+    Attributes:
+        address: The node's address.
+        events: The number of events checked so far.
+        through: The last commit_ts checked.
+        chain_hash: The hash chain's value at that commit.
+        bad_commit_ts: The first event that failed verification, or None.
+        fault: A description of that failure.
+        finished: True in the last report.
+        trimmed: The number of trimmed events, which the check skips.
     """
 
     address: str
@@ -143,21 +208,29 @@ class Verification(Model):
     fault: str = ""
     finished: bool = False
     trimmed: int = 0
-    """The events that are no longer kept; the chain passes over them."""
 
     @property
     def ok(self) -> bool:
-        """Whether everything agrees so far."""
+        """Whether no mismatch has been found so far."""
         return self.bad_commit_ts is None
 
     def to_dict(self) -> dict[str, Any]:
-        """All fields by name, and ok."""
+        """Return all fields and `ok` as a JSON-compatible dict."""
         return Model.to_dict(self) | {"ok": self.ok}
 
 
 @dataclass(frozen=True, slots=True)
 class VerificationResult(Model):
-    """What a check of kept events came to; bad_commit_ts: the first that does not agree."""
+    """The result of `check_events`.
+
+    Attributes:
+        events: The number of events checked.
+        through: The last commit_ts checked.
+        chain_hash: The hash chain's value at that commit.
+        bad_commit_ts: The first event that failed verification, or None.
+        fault: A description of that failure.
+        trimmed: With `whole=True`, the number of events that retention removed.
+    """
 
     events: int
     through: int
@@ -165,9 +238,8 @@ class VerificationResult(Model):
     bad_commit_ts: int | None = None
     fault: str = ""
     trimmed: int = 0
-    """Events of a `whole` record that a rule of retention has removed."""
 
     @property
     def ok(self) -> bool:
-        """Everything agrees."""
+        """Whether all events passed verification."""
         return self.bad_commit_ts is None

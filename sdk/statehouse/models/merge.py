@@ -1,4 +1,4 @@
-"""Merges two agents key by key, against the states that both contain."""
+"""Merge strategies and results."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ ABSENT means that the key does not exist, in the arguments and in the result.
 
 Choice = Word | Resolver
 Strategy = Choice | Mapping[str, Choice]
-"""One choice for all conflicts, or one for each prefix of keys; the longest prefix counts."""
+"""One choice for all conflicts, or one per key prefix. The longest matching prefix wins."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergedKey(Model):
-    """A key that the merge writes, or deletes if the value is ABSENT.
+    """A key that a merge writes or deletes.
 
-    how: ``source`` if only the source changed it; for a conflict ``chosen source``, ``union`` or
-    ``resolved``.
+    Attributes:
+        key: The key.
+        value: Its new value, or `ABSENT` if it is deleted.
+        how: `source` if only the source changed it. For a conflict, `chosen source`, `union` or
+            `resolved`.
     """
 
     key: str
@@ -36,19 +39,26 @@ class MergedKey(Model):
     how: str
 
     def to_dict(self) -> dict[str, Any]:
-        """key, how, deleted, and the value if there is one."""
+        """Return `key`, `how` and `deleted`, and the value if there is one."""
         deleted = self.value is ABSENT
-        facts = {"key": self.key, "how": self.how, "deleted": deleted}
-        return facts if deleted else facts | value_to_dict(self.value)
+        result = {"key": self.key, "how": self.how, "deleted": deleted}
+        return result if deleted else result | value_to_dict(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class Merge(Model):
-    """What a merge of source into target wrote, or would write.
+    """What a merge wrote, or would write in a dry run.
 
-    base_agent_id at base_ts is the last state that both had in common; source_ts and target_ts are
-    the points that were merged. commit_ts None: nothing was committed, for a dry run, or because
-    there was nothing to bring over. conflicts is empty but in a dry run.
+    Attributes:
+        source: The agent that was merged from.
+        target: The agent that was merged into.
+        base_agent_id: The agent of the merge base, the latest state that both contain.
+        base_ts: The commit_ts of the merge base.
+        source_ts: The point of the source that was merged.
+        target_ts: The point of the target that it was merged into.
+        written: The keys written or deleted in the target.
+        conflicts: The unresolved conflicts. Empty except in a dry run.
+        commit_ts: The merge commit, or None for a dry run or if there was nothing to merge.
     """
 
     source: str
@@ -62,13 +72,13 @@ class Merge(Model):
     commit_ts: int | None
 
     def to_dict(self) -> dict[str, Any]:
-        """All fields by name; a value that is not there is left out."""
+        """Return the merge as a JSON-compatible dict, omitting absent values."""
         conflicts = [conflict_to_dict(conflict) for conflict in self.conflicts]
         return Model.to_dict(self) | {"conflicts": conflicts}
 
 
 def conflict_to_dict(conflict: MergeConflict) -> dict[str, Any]:
-    """key, and base, source and target where the key exists."""
+    """Return `key`, and `base`, `source` and `target` where the key exists."""
     sides = {"base": conflict.base, "source": conflict.source, "target": conflict.target}
-    told = {name: value_to_dict(value) for name, value in sides.items() if value is not ABSENT}
-    return {"key": conflict.key} | told
+    present = {name: value_to_dict(value) for name, value in sides.items() if value is not ABSENT}
+    return {"key": conflict.key} | present

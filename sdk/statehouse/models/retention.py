@@ -9,10 +9,16 @@ from statehouse.models.state import Model
 
 @dataclass(frozen=True, slots=True)
 class RetentionRule(Model):
-    """What is kept of keys that begin with `keys`, of agents that begin with `agents`.
+    """How much history is kept for a set of keys.
 
-    The last `versions` of each key, and those replaced no longer ago than `max_age` seconds; if
-    both are 0, all.
+    A version is kept if either `versions` or `max_age` covers it. If both are 0, everything is
+    kept.
+
+    Attributes:
+        agents: The prefix of the agents that the rule applies to.
+        keys: The prefix of the keys that the rule applies to.
+        versions: The number of latest versions to keep per key.
+        max_age: Seconds to keep a version after it was superseded.
     """
 
     agents: str = ""
@@ -28,33 +34,42 @@ class RetentionRule(Model):
 
 @dataclass(frozen=True, slots=True)
 class RetentionPreview(Model):
-    """What a rule would remove, and what is saved from it."""
+    """What a retention rule would remove.
+
+    Attributes:
+        versions: The number of versions.
+        events: The number of entire commits, including their metadata.
+        size_bytes: Their uncompressed size. Files shrink by less.
+        pinned: Versions that are kept only for a label or a fork.
+        unread: Commits that are kept only because a cursor has not reached them.
+    """
 
     versions: int
     events: int
-    """Whole commits, with their metadata."""
     size_bytes: int
-    """Before compression: files shrink by less."""
     pinned: int
-    """Versions that only a label or a fork keeps."""
     unread: int
-    """Commits that only a cursor keeps, because its reader has not come so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemainingCopy(Model):
-    """An agent that still holds values under the erased keys, now or in its history."""
+    """An agent that still holds values under the erased keys, now or in its history.
+
+    Attributes:
+        agent: The agent's name.
+        relation: `ancestor`, `fork`, `merge`, or `newer` for the erased agent's own later versions.
+        key_count: The number of affected keys.
+        keys: The first 5 of them.
+        removed: Whether the agent was removed. Its history is still readable.
+        advice: How to erase the copy.
+    """
 
     agent: str
     relation: str
-    """One of "ancestor", "fork", "merge", or "newer" for the erased agent's own later versions."""
     key_count: int
     keys: tuple[str, ...]
-    """The first 5."""
     removed: bool
-    """The agent was removed; its history can still be read."""
     advice: str
-    """What to do about it."""
 
     def __str__(self) -> str:
         more = ", ..." if self.key_count > len(self.keys) else ""
@@ -66,34 +81,46 @@ class RemainingCopy(Model):
 class ErasureStatus(Model):
     """What an erasure covered, what it left, and which members have cleared their disks.
 
-    `statehoused restore --erased` reads `to_dict()` as JSON, and repeats the erasure.
+    `statehoused restore --erased` reads `to_dict()` as JSON and repeats the erasure.
+
+    Attributes:
+        commit_ts: The erasure's commit. After it, the values cannot be read at any point.
+        cleared: The members whose disks no longer hold the values.
+        waiting: The members that did not confirm in time. They clear their disks when they return.
+        namespace: The agent's namespace.
+        agent: The erased agent.
+        key: The erased key.
+        prefix: The erased prefix. If both `key` and `prefix` are empty, all keys were erased.
+        before: If not 0, only values written before this commit_ts were erased.
+        reason: The reason recorded with the erasure.
+        removed: Whether the agent was also removed.
+        dry_run: If true, nothing was erased, `commit_ts` is 0, and the other fields show what would
+            happen.
+        key_count: The number of keys that had a value to erase just before the commit, including
+            inherited ones.
+        version_count: The number of versions of those keys that had a value to erase.
+        keys: The first 100 of those keys.
+        forks: The erasures that `forks=True` committed first. `cleared` and `waiting` cover them
+            too.
+        remaining: The first 100 related agents that may still hold the values.
+        incomplete: Whether there may be more copies than `remaining` lists, because there are too
+            many or the caller may not see them.
     """
 
     commit_ts: int
-    """Of its event: from here on nobody can read the values, at whatever point."""
     cleared: tuple[str, ...]
-    """The members whose disks do not hold them any more."""
     waiting: tuple[str, ...]
-    """Those that have not confirmed it in time; they clear their disks when they are back."""
     namespace: str = ""
     agent: str = ""
     key: str = ""
     prefix: str = ""
-    """With neither a key nor a prefix, everything was erased."""
     before: int = 0
     reason: str = ""
     removed: bool = False
-    """The agent was removed as well."""
     dry_run: bool = False
-    """Nothing was erased, and commit_ts is 0; the other fields say what would happen."""
     key_count: int = 0
-    """Keys that had a value to erase just before the commit, inherited ones included."""
     version_count: int = 0
     keys: tuple[str, ...] = ()
-    """The first 100 of those keys."""
     forks: tuple[ErasureStatus, ...] = ()
-    """The erasures that `forks=True` committed first; `cleared` and `waiting` here cover them."""
     remaining: tuple[RemainingCopy, ...] = ()
-    """The first 100 related agents that may still hold the values."""
     incomplete: bool = False
-    """There may be more copies than `remaining` names: too many, or hidden from the caller."""

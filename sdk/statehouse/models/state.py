@@ -1,4 +1,4 @@
-"""Describes results of reads, snapshots and points in history."""
+"""Read queries and results, snapshots, and points in history."""
 
 from __future__ import annotations
 
@@ -22,22 +22,26 @@ At = int | datetime | str
 
 
 def datetime_of_us(time_us: int) -> datetime:
-    """The aware UTC datetime of microseconds since 1970."""
+    """Convert microseconds since the Unix epoch to a UTC datetime."""
     return _EPOCH + timedelta(0, 0, time_us)
 
 
-def us_of_datetime(moment: datetime) -> int:
-    """Microseconds since 1970, exactly; InvalidRequestError for a naive datetime."""
-    if moment.tzinfo is None or moment.utcoffset() is None:
+def us_of_datetime(timestamp: datetime) -> int:
+    """Convert a datetime to microseconds since the Unix epoch, without rounding.
+
+    Raises:
+        InvalidRequestError: The datetime is naive.
+    """
+    if timestamp.tzinfo is None or timestamp.utcoffset() is None:
         raise InvalidRequestError(
-            f"{moment!r} has no time zone, so it is ambiguous; use datetime.now(timezone.utc)"
+            f"{timestamp!r} has no time zone, so it is ambiguous; use datetime.now(timezone.utc)"
             " or .astimezone()"
         )
-    return (moment - _EPOCH) // _MICROSECOND
+    return (timestamp - _EPOCH) // _MICROSECOND
 
 
 def bytes_of(value: Any) -> bytes:
-    """The bytes of a value, as this client writes them."""
+    """Return a value's bytes as this client encodes them."""
     if isinstance(value, bytes):
         return value
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
@@ -45,7 +49,7 @@ def bytes_of(value: Any) -> bytes:
 
 
 def value_to_dict(value: StateValue) -> dict[str, Any]:
-    """``{"value": ...}`` as JSON can hold it."""
+    """Return `{"value": ...}`, with extra fields for bytes and previews, which JSON lacks."""
     if isinstance(value, Preview):
         start = value_to_dict(value.start)
         named = {name.replace("value", "preview"): part for name, part in start.items()}
@@ -56,64 +60,68 @@ def value_to_dict(value: StateValue) -> dict[str, Any]:
 
 
 class Model:
-    """The base of results that have only fields."""
+    """Base class of result types."""
 
     __slots__: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
-        """All fields by name, as JSON can hold them: times in ISO 8601, bytes in hexadecimal."""
+        """Return all fields as a JSON-compatible dict, with ISO 8601 times and hexadecimal bytes."""
         names = sorted(self.__slots__, key=lambda name: (name != "key", name == "value"))
-        facts: dict[str, Any] = {}
+        result: dict[str, Any] = {}
         for name in names:
-            fact = getattr(self, name)
-            facts |= value_to_dict(fact) if name == "value" else {name: as_json(fact)}
-        return facts
+            value = getattr(self, name)
+            result |= value_to_dict(value) if name == "value" else {name: as_json(value)}
+        return result
 
 
-def as_json(fact: Any) -> Any:
-    """A fact as JSON can hold it."""
-    match fact:
+def as_json(value: Any) -> Any:
+    """Convert a field's value to JSON-compatible data."""
+    match value:
         case datetime():
-            return fact.isoformat()
+            return value.isoformat()
         case bytes():
-            return fact.hex()
+            return value.hex()
         case tuple():
-            return [as_json(part) for part in fact]
+            return [as_json(part) for part in value]
         case dict():
-            return {name: as_json(part) for name, part in fact.items()}
-    return fact.to_dict() if hasattr(fact, "to_dict") else fact
+            return {name: as_json(part) for name, part in value.items()}
+    return value.to_dict() if hasattr(value, "to_dict") else value
 
 
-# Not frozen, as every read makes one: that would make it ten times as expensive.
+# Not frozen: every read creates one, and frozen ones cost ten times as much to build.
 @dataclass(slots=True, unsafe_hash=True)
 class StateResult:
-    """One version of a key, or none.
+    """The result of reading one key. It is truthy if the key has a value.
 
-    Never written: version 0, exists False. Deleted: the tombstone's version, exists False. Written
-    by the same, uncommitted transaction: version 0, exists True.
+    Attributes:
+        value: The JSON value or bytes, or a `Preview` if one was requested.
+        version: The version number, which for a deleted key is that of its tombstone. It is 0 if
+            the key was never written, or was written by the same uncommitted transaction.
+        commit_ts: The commit that wrote this version.
+        exists: Whether the key has a value.
+        key: The key.
+        committed_at: The time of the commit, or None if the key was never written.
+        served_at: The commit_ts of the state that was read.
+        erased: Whether the value was erased. The agent's events show when and by whom.
+        trimmed: Whether retention removed this version.
     """
 
     value: Any
-    """JSON or bytes, as it was written; a `Preview` where the read asked for one."""
     version: int
     commit_ts: int
     exists: bool
     key: str = ""
     committed_at: datetime | None = None
-    """The time of the commit; None if the key was never written."""
     served_at: int = 0
-    """The commit_ts of the state that was read."""
     erased: bool = False
-    """There was a value, and it was erased; the events of the agent tell when and by whom."""
     trimmed: bool = False
-    """There was a version, and by a rule of retention it is no longer kept."""
 
     def __bool__(self) -> bool:
-        """Whether the key holds a value, be it 0, "" or None."""
+        """Return whether the key has a value, even 0, "" or None."""
         return self.exists
 
     def to_dict(self) -> dict[str, Any]:
-        """key, version, commit_ts, committed_at, exists, value; erased or trimmed where it is."""
+        """Return a JSON-compatible dict. `erased` and `trimmed` are included only if true."""
         return {
             "key": self.key,
             "version": self.version,
@@ -128,9 +136,13 @@ class StateResult:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """One key, to be read among others by `read`.
+    """A query for one key, for use with `read`.
 
-    namespace None: the client's. at: as for `get_state`; None: the moment of the others.
+    Attributes:
+        agent_id: The agent that owns the key.
+        key: The key.
+        namespace: Defaults to the client's namespace.
+        at: A commit_ts, datetime or label. Defaults to the point of the `read` call.
     """
 
     agent_id: str
@@ -141,9 +153,16 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """The live keys with a prefix and their values, to be read among others by `read`.
+    """A query for the live keys with a prefix and their values, for use with `read`.
 
-    limit, reverse and after as for `scan_prefix`; namespace and at as for `Get`.
+    Attributes:
+        agent_id: The agent to scan.
+        prefix: The key prefix.
+        limit: The maximum number of keys.
+        reverse: Scan in descending order.
+        after: Start after this key, in scan order.
+        namespace: Defaults to the client's namespace.
+        at: A commit_ts, datetime or label. Defaults to the point of the `read` call.
     """
 
     agent_id: str
@@ -157,7 +176,14 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot(Model):
-    """All live keys of one agent at one commit_ts, in bytewise order of the keys."""
+    """All live keys of one agent at one commit.
+
+    Attributes:
+        namespace: The agent's namespace.
+        agent_id: The agent.
+        commit_ts: The commit that was read.
+        records: The records by key, in bytewise order.
+    """
 
     namespace: str
     agent_id: str
@@ -166,13 +192,18 @@ class Snapshot(Model):
 
 
 def state_hash(snapshot: Snapshot) -> bytes:
-    """SHA-256 over all keys in order, each with its kind, its value and its version.
+    """Hash a snapshot's keys, value types, values and versions, but not its commit_ts.
 
-    Each part is hashed with its length, so different states never hash the same bytes. The
-    commit_ts does not count.
+    Each part is length-prefixed, so different states never produce the same input.
+
+    Args:
+        snapshot: The state to hash.
+
+    Returns:
+        The 32-byte SHA-256 digest.
     """
     digest = sha256()
-    # Characters of UTF-8 are in the order of their bytes, as the keys of a cluster are.
+    # Code point order equals UTF-8 byte order, which is the cluster's key order.
     for key, record in sorted(snapshot.records.items()):
         kind = b"raw" if isinstance(record.value, bytes) else b"json"
         for part in (key.encode(), kind, bytes_of(record.value), str(record.version).encode()):
