@@ -1,4 +1,4 @@
-"""Checks events against the hashes that chain them."""
+"""Client-side verification of events against the hash chain."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _FORMATS: Final = (b"\x01", b"\x02")
 
 
 class BodyError(ValueError):
-    """These are not the bytes of an event."""
+    """The bytes are not a valid event body."""
 
 
 class BodyOperation(NamedTuple):
-    """One operation, with the SHA-256 of its value; kind 0: a delete, 1: JSON, 2: raw bytes."""
+    """One operation, with its value's SHA-256. `kind` is 0 for a delete, 1 JSON, 2 raw bytes."""
 
     namespace: str
     agent_id: str
@@ -32,19 +32,19 @@ class BodyOperation(NamedTuple):
 
 
 class BodyAction(NamedTuple):
-    """What an operation asked for, if it was no plain write or delete."""
+    """An operation other than a plain write or delete, as it was requested."""
 
-    place: int
+    index: int
     """Its index in the transaction."""
     action: int
     ttl_us: int
     digest: bytes
     skipped: BodyOperation | None
-    """What was there already; such an operation is none of the event's."""
+    """The existing record, if the operation was skipped and so is not among the event's."""
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True):
-    """What an event's hash covers, besides the hash before it; later parts are left out."""
+    """The part of an event that is hashed. Fields added by later releases are ignored."""
 
     commit_ts: int
     committed_at_us: int
@@ -60,21 +60,21 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
     ranges: msgspec.Raw = msgspec.Raw()
     actions: tuple[BodyAction, ...] = ()
 
-    def words(self) -> list[str]:
-        """What each operation asked for, in the words of `Operation.action`."""
-        words = {action.place: ACTIONS.get(action.action, "") for action in self.actions}
-        skipped = {action.place for action in self.actions if action.skipped}
-        places = range(len(self.operations) + len(skipped))
-        return [words.get(place, "") for place in places if place not in skipped]
+    def action_names(self) -> list[str]:
+        """Return the `Operation.action` of each operation."""
+        action_names = {action.index: ACTIONS.get(action.action, "") for action in self.actions}
+        skipped = {action.index for action in self.actions if action.skipped}
+        indexes = range(len(self.operations) + len(skipped))
+        return [action_names.get(index, "") for index in indexes if index not in skipped]
 
 
 _BODIES: Final = msgspec.msgpack.Decoder(Body)
-_LEAST: Final = b"\x98"
-"""How an array of eight parts begins: each event has as many."""
+_MIN_ARRAY_HEADER: Final = b"\x98"
+"""The MessagePack header of an 8-element array. Every body has at least 8 fields."""
 
 
 def body_of(data: bytes) -> Body:
-    """Decodes the canonical bytes of an event; raises BodyError."""
+    """Decode an event's canonical bytes, or raise BodyError."""
     if data[:1] not in _FORMATS:
         raise BodyError(f"unknown event format {data[:1].hex() or 'none'}")
     try:
@@ -84,14 +84,14 @@ def body_of(data: bytes) -> Body:
 
 
 def begins(data: bytes, commit_ts: int) -> bool:
-    """Whether these are the bytes of the event of that commit_ts; quicker than reading them."""
-    # After the format and the number of parts, which are one byte each.
+    """Return whether the body belongs to this commit_ts, without decoding it."""
+    # The commit_ts follows the format byte and the one-byte array header.
     number = msgspec.msgpack.encode(commit_ts)
-    return data[:1] in _FORMATS and data[1:2] >= _LEAST and data.startswith(number, 2)
+    return data[:1] in _FORMATS and data[1:2] >= _MIN_ARRAY_HEADER and data.startswith(number, 2)
 
 
 def _hash(previous_hash: bytes, body: bytes) -> bytes:
-    """The hash of an event."""
+    """Return the hash of an event."""
     if body[:1] != _FORMATS[0]:
         body = sha256(body).digest()
     return sha256(previous_hash + body).digest()
@@ -108,37 +108,45 @@ class Chain:
         self.commit_ts = commit_ts
         self.chain_hash = chain_hash
         self.trimmed = 0
-        """Events that are no longer kept, and were passed over."""
+        """The number of trimmed events that were skipped."""
 
-    def pass_over(self, first: int, last: int, previous_hash: bytes, its_hash: bytes) -> str | None:
-        """As `advance`, over events that were trimmed: nothing proves those."""
+    def pass_over(
+        self, first: int, last: int, previous_hash: bytes, event_hash: bytes
+    ) -> str | None:
+        """Like `advance`, but skip a range of trimmed events, which cannot be verified."""
         if (first, previous_hash) != (self.commit_ts + 1, self.chain_hash):
             return f"trimmed events from {first} on do not follow {self.chain_hash.hex()}"
         self.trimmed += last + 1 - first
-        self.commit_ts, self.chain_hash = last, its_hash
+        self.commit_ts, self.chain_hash = last, event_hash
         return None
 
-    def advance(self, previous_hash: bytes, body: bytes, its_hash: bytes) -> str | None:
-        """Checks the next event and moves on to it; returns the fault in words, None if it fits."""
+    def advance(self, previous_hash: bytes, body: bytes, event_hash: bytes) -> str | None:
+        """Verify the next event and move to it. Returns a description of the mismatch, or None."""
         commit_ts = self.commit_ts + 1
         if previous_hash != self.chain_hash:
             expected = f"commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
             return f"it follows {previous_hash.hex()}, and {expected}"
-        if _hash(previous_hash, body) != its_hash:
-            return f"its hash {its_hash.hex()} does not match its body"
+        if _hash(previous_hash, body) != event_hash:
+            return f"its hash {event_hash.hex()} does not match its body"
         if not begins(body, commit_ts):
             return f"its body does not belong to commit_ts {commit_ts}"
-        self.commit_ts, self.chain_hash = commit_ts, its_hash
+        self.commit_ts, self.chain_hash = commit_ts, event_hash
         return None
 
 
 def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> VerificationResult:
-    """Checks events that were replayed with_proof, in commit order, wherever they were kept.
+    """Verify events against their proofs, without contacting a cluster.
 
-    whole: they must be all events there are, as ``replay(everything=True)`` gives them, without a
-    gap but for what was trimmed; else, as for the events of one agent, each is checked by itself,
-    and against the one before where that is there. A value may be missing only if a later event
-    among them erases it, or if it was trimmed.
+    A value may be missing only if it was trimmed, or if a later one of the events erases it.
+
+    Args:
+        events: Events in commit order, from a replay with `with_proof=True`.
+        whole: Require all events of the cluster, as `replay(everything=True)` yields them, with no
+            gaps except trimmed ones. Otherwise each event is checked on its own, and against its
+            predecessor if that is present.
+
+    Returns:
+        The result. If `ok` is false, it names the first event that failed.
     """
     count, through, chain_hash, trimmed = 0, 0, GENESIS, 0
     missing: list[tuple[int, Operation]] = []
@@ -149,8 +157,8 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Verif
             return VerificationResult(count, through, chain_hash, event.commit_ts, fault, trimmed)
         trimmed += event.commit_ts - through - 1 if whole and count else 0
         count, through, chain_hash = count + 1, event.commit_ts, event.hash
-        missing = [one for one in missing if not _erases(event, *one)]
-        missing += [(event.commit_ts, one) for one in event.operations if one.erased]
+        missing = [entry for entry in missing if not _erases(event, *entry)]
+        missing += [(event.commit_ts, write) for write in event.operations if write.erased]
     if missing:
         commit_ts, operation = missing[0]
         fault = (
@@ -162,7 +170,7 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Verif
 
 
 def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
-    """Whether an event erases a value that `commit_ts` wrote."""
+    """Return whether the event erases a value that `commit_ts` wrote."""
     for operation in event.operations:
         mark = operation.mark
         if (
@@ -177,9 +185,9 @@ def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
 
 
 def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
-    """What does not agree between an event and its proof, in words; None: all does.
+    """Return a description of the mismatch between an event and its proof, or None.
 
-    whole: it tells of all agents.
+    With `whole`, the event must include its operations on all agents.
     """
     proof = event.proof
     if proof is None:
@@ -190,8 +198,8 @@ def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
         body = body_of(proof.body)
     except BodyError as error:
         return str(error)
-    told_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
-    if (body.commit_ts, body.committed_at_us) != (event.commit_ts, told_at_us):
+    reported_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
+    if (body.commit_ts, body.committed_at_us) != (event.commit_ts, reported_at_us):
         return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
     if (body.txn_id, body.metadata) != (event.txn_id, _as_written(event.metadata)):
         return "its transaction id or metadata is not what was committed"
@@ -204,9 +212,9 @@ def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
 
 
 def leaves_out(event: ReplayEvent) -> bool:
-    """Whether it lacks something that its transaction did to the agents it tells of.
+    """Return whether the event omits some operations on the agents that it covers.
 
-    A replay with a prefix may. False, if the proof is none: `check_event` tells that.
+    A replay with a prefix may do so. False if the proof is invalid, which `check_event` reports.
     """
     try:
         body = body_of(event.proof.body if event.proof else b"")
@@ -214,10 +222,12 @@ def leaves_out(event: ReplayEvent) -> bool:
         return False
     marks = [operation.mark for operation in event.operations]
     if len(marks) == 1 and isinstance(marks[0], ErasureChange) and marks[0].through:
-        return False  # A fork is not told that its ancestor was removed in the same commit.
-    told = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
-    did = Counter(operation[:2] for operation in body.operations)
-    return bool(did and not told) or any(count != did[scope] for scope, count in told.items())
+        return False  # A fork's replay omits the removal of its ancestor in the same commit.
+    reported = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
+    committed = Counter(operation[:2] for operation in body.operations)
+    return bool(committed and not reported) or any(
+        count != committed[scope] for scope, count in reported.items()
+    )
 
 
 def _order_fault(
@@ -227,7 +237,7 @@ def _order_fault(
         return f"it is out of order, after commit_ts {through}"
     follows = event.commit_ts == through + 1
     if event.proof is not None and event.proof.trimmed_from:
-        # Trimming may have gone on since the event before was read.
+        # More may have been trimmed since the previous event was read.
         begins_after = event.proof.trimmed_from - 1
         follows = begins_after <= through
         if begins_after == through and event.proof.hash_before_trimmed != chain_hash:
@@ -245,8 +255,8 @@ def _order_fault(
 
 def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
     committed = {
-        operation[:4]: (operation, word)
-        for operation, word in zip(body.operations, body.words(), strict=False)
+        operation[:4]: (operation, action_name)
+        for operation, action_name in zip(body.operations, body.action_names(), strict=False)
     }
     if not len(proof.stored) == len(event.operations) == len(proof.salts or event.operations):
         return "its proof belongs to other operations"
@@ -257,8 +267,8 @@ def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
         is_gone = operation.erased or operation.trimmed
         is_same = recorded == written or (recorded is not None and is_gone)
         if not is_same or action != operation.action:
-            what = operation.mark or f"version {operation.version} of key {operation.key!r}"
-            return f"{what} is not what was committed"
+            subject = operation.mark or f"version {operation.version} of key {operation.key!r}"
+            return f"{subject} is not what was committed"
     return None
 
 
@@ -274,7 +284,7 @@ def _as_written(metadata: Metadata) -> tuple[Any, ...]:
 
 
 def _as_recorded(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:
-    """The operation as its event records it."""
+    """Return the operation as it appears in the event's body."""
     agent_id, key, kind, value = operation.agent_id, operation.key, 0, b""
     if operation.mark is not None:
         agent_id, key, value = _recorded_mark(operation)
@@ -292,7 +302,7 @@ _ACCESS: Final = "\0access"
 
 
 def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
-    """Agent, key and value under which a mark is recorded: names that no client can give."""
+    """Return the reserved agent and key, and the value, that store a system record."""
     mark: Any = operation.mark
     agent_id, is_gone = operation.agent_id, getattr(mark, "deleted", False)
     parts: Any = None
@@ -315,14 +325,17 @@ def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
             agent_id, key = "\0rules", bytes_of([mark.agent_prefix, mark.key_prefix]).decode()
             parts = [mark.versions, mark.duration_us]
         case "user":
-            tokens = [[one.token_id, one.digest, one.expires_at_us] for one in mark.tokens]
+            tokens = [[token.token_id, token.digest, token.expires_at_us] for token in mark.tokens]
             agent_id, key, parts = _ACCESS, f"user/{mark.name}", [list(mark.roles), tokens]
         case "role":
             agent_id, key = _ACCESS, f"role/{mark.name}"
-            parts = [[list(one.verbs), one.namespace, one.agents, one.exact] for one in mark.grants]
-            bounds = mark.quota.to_dict()
-            bounds["followers"] = bounds.pop("watchers")  # the name that is hashed
-            if quota := {name: bound for name, bound in bounds.items() if bound}:
+            parts = [
+                [list(grant.verbs), grant.namespace, grant.agents, grant.exact]
+                for grant in mark.grants
+            ]
+            limits = mark.quota.to_dict()
+            limits["followers"] = limits.pop("watchers")  # the name that is hashed
+            if quota := {name: limit for name, limit in limits.items() if limit}:
                 parts = {"grants": parts, "quota": quota}
         case _:
             agent_id, key = _ACCESS, f"ban/{mark.owner or mark.serial}"

@@ -1,49 +1,53 @@
-"""Reads a client's settings: arguments, then the environment, then defaults.
+"""Client configuration, from arguments, then the environment, then defaults.
 
-STATEHOUSE_URL (host:port, several divided by commas), STATEHOUSE_CREDENTIALS (a file), or instead
-STATEHOUSE_TOKEN with STATEHOUSE_CA (a file, or its text), STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT
-(seconds) and STATEHOUSE_TRACING (1 or 0) are all the environment it reads.
+The environment variables are STATEHOUSE_URL (comma-separated host:port), STATEHOUSE_CREDENTIALS (a
+file) or else STATEHOUSE_TOKEN with STATEHOUSE_CA (a file or PEM text), STATEHOUSE_NAMESPACE,
+STATEHOUSE_TIMEOUT (seconds) and STATEHOUSE_TRACING (1 or 0).
 """
 
 from __future__ import annotations
 
 import math
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse.errors import InvalidRequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from os import PathLike
 
 DEFAULT_URL: Final = "localhost:50051"
 DEFAULT_PORT: Final = 50051
 DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_TIMEOUT_S: Final = 30.0
 WAIT_S_MAX: Final = 1e9
-"""30 years: gRPC takes longer ones for the past, or for ever."""
+"""About 30 years. gRPC treats much longer timeouts as already expired or as infinite."""
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Whom a client trusts, in PEM, and who it is: by a certificate with its key, or by a token."""
+    """A trusted CA, and either a client certificate or a token.
+
+    Attributes:
+        ca: The CA certificate, in PEM.
+        certificate: The client certificate, in PEM.
+        key: Its private key, in PEM.
+        token: The bearer token.
+        file: The file that they were read from.
+        changed: The file's inode, size and modification time, used to detect changes.
+    """
 
     ca: str
     certificate: str = ""
     key: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     file: Path | None = None
-    """Where they come from."""
     changed: tuple[int, int, int] = (0, 0, 0)
-    """Tells one state of the file from another."""
 
     def renewed(self) -> Credentials:
-        """What the file holds now; these, if it has not changed or cannot be read."""
+        """Reload the file. Returns these credentials if it is unchanged or unreadable."""
         try:
             if self.file is None or _state_of(self.file) == self.changed:
                 return self
@@ -54,13 +58,20 @@ class Credentials:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientConfig:
-    """The settings of one client; `timeout_s` bounds each call with all its retries."""
+    """The settings of one client.
+
+    Attributes:
+        endpoints: The configured nodes, as `host:port`.
+        namespace: The default namespace.
+        timeout_s: Seconds per call, including all retries.
+        credentials: None for plaintext connections.
+        tracing: Whether calls are recorded as OpenTelemetry spans.
+    """
 
     endpoints: tuple[str, ...]
     namespace: str = DEFAULT_NAMESPACE
     timeout_s: float = DEFAULT_TIMEOUT_S
     credentials: Credentials | None = None
-    """None: nothing is encrypted."""
     tracing: bool = False
 
 
@@ -72,21 +83,25 @@ def resolve(
     credentials: str | PathLike[str] | None = None,
     tracing: bool | None = None,
 ) -> ClientConfig:
-    """The configuration; InvalidRequestError names the setting that is wrong."""
+    """Combine the arguments of `Statehouse` with the environment and the defaults.
+
+    Raises:
+        InvalidRequestError: A setting, named in the message, is invalid.
+    """
     file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
-    known_url, known = _read(file) if file else (DEFAULT_URL, None)
+    default_url, from_file = _read(file) if file else (DEFAULT_URL, None)
     if credentials is None and environment.get("STATEHOUSE_TOKEN"):
-        known = _with_token(known, environment)
+        from_file = _with_token(from_file, environment)
     if namespace is not None and not (namespace and isinstance(namespace, str)):
-        # Such as the port of Statehouse("localhost", 50051).
+        # Catches the port in Statehouse("localhost", 50051).
         raise InvalidRequestError(f"namespace is {namespace!r}; pass a name, or omit it")
     return ClientConfig(
         endpoints=_endpoints(
-            environment.get("STATEHOUSE_URL") or known_url if url is None or url == "" else url
+            environment.get("STATEHOUSE_URL") or default_url if url is None or url == "" else url
         ),
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
         timeout_s=_timeout_s(timeout, environment.get("STATEHOUSE_TIMEOUT")),
-        credentials=known,
+        credentials=from_file,
         tracing=_is_on(environment.get("STATEHOUSE_TRACING")) if tracing is None else tracing,
     )
 
@@ -98,16 +113,16 @@ def _is_on(setting: str | None) -> bool:
 
 
 def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
-    """The endpoints and the credentials in a file that `statehousectl cert` made."""
+    """Read the URL and the credentials from a credentials file."""
     path = Path(file).absolute()
     try:
-        # Before it is read: a file that changes meanwhile is read once more.
+        # Stat before reading, so that a concurrent change causes another reload.
         changed = _state_of(path)
-        facts = tomllib.loads(path.read_text("utf-8"))
-        if "token" in facts:
-            facts = {"certificate": "", "key": "", **facts}
-        texts = [facts[name] for name in ("url", "ca", "certificate", "key")]
-        texts.append(facts.get("token", ""))
+        fields = tomllib.loads(path.read_text("utf-8"))
+        if "token" in fields:
+            fields = {"certificate": "", "key": "", **fields}
+        values = [fields[name] for name in ("url", "ca", "certificate", "key")]
+        values.append(fields.get("token", ""))
     except OSError as error:
         raise InvalidRequestError(f"credentials {file}: {error.strerror}") from None
     except (KeyError, ValueError) as error:
@@ -117,9 +132,9 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
             if isinstance(error, KeyError)
             else f"credentials file {file} is not valid TOML: {error}"
         ) from None
-    if not all(isinstance(text, str) for text in texts):
+    if not all(isinstance(text, str) for text in values):
         raise InvalidRequestError(f"credentials file {file}: all values must be strings")
-    url, ca, certificate, key, token = texts
+    url, ca, certificate, key, token = values
     return url, Credentials(ca, certificate, key, token, path, changed)
 
 
@@ -129,7 +144,11 @@ def _state_of(file: Path) -> tuple[int, int, int]:
 
 
 def credentials_with(config: ClientConfig, token: str) -> str:
-    """A file of credentials for the same cluster; InvalidRequestError if it does not encrypt."""
+    """Return the contents of a credentials file for this cluster and the token.
+
+    Raises:
+        InvalidRequestError: The client does not use TLS.
+    """
     if config.credentials is None:
         raise InvalidRequestError(
             "cannot send a token to a cluster without TLS: start its nodes with --certs-dir"
@@ -138,8 +157,8 @@ def credentials_with(config: ClientConfig, token: str) -> str:
     return f'url = "{",".join(config.endpoints)}"\ntoken = "{token}"\nca = """\n{ca}\n"""\n'
 
 
-def _with_token(known: Credentials | None, environment: Mapping[str, str]) -> Credentials:
-    """The credentials with the token of the environment, which is never sent unencrypted."""
+def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -> Credentials:
+    """Return credentials for STATEHOUSE_TOKEN. A CA is required, so it is never sent in clear."""
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:
@@ -148,7 +167,7 @@ def _with_token(known: Credentials | None, environment: Mapping[str, str]) -> Cr
         except (OSError, UnicodeError) as error:
             reason = getattr(error, "strerror", "it is not a text file")
             raise InvalidRequestError(f"STATEHOUSE_CA: {ca!r:.80}: {reason}") from None
-    ca = ca or (known.ca if known else "")
+    ca = ca or (from_file.ca if from_file else "")
     if not ca:
         raise InvalidRequestError(
             "STATEHOUSE_TOKEN is set, but tokens require TLS: set STATEHOUSE_CA to the cluster's"
@@ -168,7 +187,7 @@ def _endpoints(url: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def _endpoint(text: str) -> str:
-    """``host:port``; the port may be left out, an IPv6 host stands in brackets."""
+    """Normalize to `host:port`. The port is optional, and an IPv6 host is in brackets."""
     if "/" in text:
         raise InvalidRequestError(f"url {text!r} has a scheme or a path; use plain host:port")
     if text.startswith("["):
@@ -184,11 +203,11 @@ def _endpoint(text: str) -> str:
 
 def _timeout_s(argument: float | timedelta | None, setting: str | None) -> float:
     source = "timeout" if argument is not None or not setting else "STATEHOUSE_TIMEOUT"
-    given = argument if argument is not None else setting or DEFAULT_TIMEOUT_S
+    value = argument if argument is not None else setting or DEFAULT_TIMEOUT_S
     try:
-        timeout_s = given.total_seconds() if isinstance(given, timedelta) else float(given)
+        timeout_s = value.total_seconds() if isinstance(value, timedelta) else float(value)
     except (TypeError, ValueError, OverflowError):
         timeout_s = math.nan
     if not (math.isfinite(timeout_s) and timeout_s > 0):
-        raise InvalidRequestError(f"{source} is {given!r}; use a positive number of seconds")
+        raise InvalidRequestError(f"{source} is {value!r}; use a positive number of seconds")
     return min(timeout_s, WAIT_S_MAX)

@@ -5,20 +5,17 @@ one value over several keys, or that relates keys by the commit that wrote them,
 state that never existed. These operations call `check_unmanaged` before they write.
 
 Layouts are recognized by name alone. That covers data of earlier releases, needs no read
-permission, and works in programs that do not have the framework installed.
+permission, and works in applications that do not have the framework installed.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from statehouse.errors import ManagedKeyError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 Operation = Literal["merge", "rollback", "partial rollback", "revert", "load", "edit"]
 """A partial rollback has a prefix. A load fills an empty agent. An edit changes a single key."""
@@ -63,7 +60,7 @@ MANAGED_KEYS: Final = (
         ),
         erased_with_owner=PENDING_WRITES,
     ),
-    # A conversation is valid at every commit, but not as a mix of two.
+    # A conversation is valid at every commit, but not as a mix of two commits.
     ManagedKeys(
         owner="an OpenAI Agents SDK session",
         agents=r"openai-agents/.*",
@@ -92,7 +89,7 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
     ),
-    # The names of all entries are derived from it.
+    # The names of all entries are derived from this secret.
     ManagedKeys(
         owner="a LangChain cache or store",
         keys=r"\.statehouse/secret",
@@ -121,7 +118,7 @@ MANAGED_KEYS: Final = (
 
 
 def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) -> None:
-    """Checks that an operation may write or delete these keys of an agent.
+    """Check that an operation may write or delete these keys of an agent.
 
     Raises:
         ManagedKeyError: A key belongs to an integration whose data the operation would corrupt.
@@ -142,7 +139,7 @@ def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) ->
 
 
 def check_erasable(agent_id: str, key_or_prefix: str) -> None:
-    """Checks that an erasure of this key or prefix cannot change a value unnoticed.
+    """Check that an erasure of this key or prefix cannot change a value unnoticed.
 
     Raises:
         ManagedKeyError: It selects a part of an integration's data that nothing refers to.
@@ -165,7 +162,7 @@ def check_erasable(agent_id: str, key_or_prefix: str) -> None:
 def check_erasable_before(
     agent_id: str, before: int, writes: Iterable[Any], checkpoints: Iterable[Any]
 ) -> None:
-    """Checks that erasing what is older than `before` leaves no checkpoint without its writes.
+    """Check that erasing what is older than `before` leaves no checkpoint without its writes.
 
     LangGraph commits in the background, so a pending write may be older than its checkpoint.
 

@@ -2060,7 +2060,7 @@ class AsyncStatehouse:
             OutcomeUnknownError: The change may or may not have been committed.
         """
         tx = self._transaction(namespace, metadata)
-        return await self._session.run(leases.end, tx, agent_id, name)
+        return await self._session.run(leases.revoke, tx, agent_id, name)
 
     # -- Effects ----------------------------------------------------------------------------------
 

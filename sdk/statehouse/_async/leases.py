@@ -53,7 +53,7 @@ class AsyncLease(HeldLease):
         """
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
-        await self._session.run(leases.take, self, self._wait_s)
+        await self._session.run(leases.acquire, self, self._wait_s)
         self._stop_renewing = self._session.repeat(leases.BRIEF_S, leases.renew, self)
 
     async def release(self) -> None:
@@ -69,7 +69,7 @@ class AsyncLease(HeldLease):
             return
         self._stop_renewing()
         self._stop_renewing = None
-        await self._session.run(leases.give_back, self)
+        await self._session.run(leases.release, self)
 
     async def __aenter__(self) -> Self:
         await self.acquire()

@@ -18,15 +18,15 @@ _ATTEMPTS_MAX: Final = 8
 
 
 async def access(session: Session) -> Access:
-    """All users and roles."""
+    """Fetch all users and roles."""
     return await reads.model(session, access_pb2.ListAccessRequest(), Access)
 
 
 async def set_role(session: Session, tx: BaseTransaction, role: RoleChange) -> int:
-    """Makes, changes or removes a role; returns the commit_ts."""
+    """Create, update or delete a role, and return the commit_ts."""
     if role.deleted:
-        found = await access(session)
-        if not any(one.name == role.name and one.commit_ts for one in found.roles):
+        current = await access(session)
+        if not any(other.name == role.name and other.commit_ts for other in current.roles):
             raise errors.NotFoundError(f"role {role.name!r} does not exist")
     tx._mark("", role)
     return await committed(
@@ -40,16 +40,16 @@ async def change_user(
     name: str,
     change: Callable[[User | None], UserChange],
 ) -> int:
-    """Sets a user to what `change` makes of it, whoever else changes it now; returns the commit_ts.
+    """Update a user with compare-and-swap, retrying on conflict, and return the commit_ts.
 
-    change: gets None if there is no such user.
+    `change` receives the current user, or None if there is none.
     """
-    # A removed user is in no list, but its version goes on: the first conflict tells it.
+    # A deleted user is not listed but keeps its version, which the first conflict reveals.
     last_version = 0
     for attempt in range(_ATTEMPTS_MAX):
         if attempt:
             await session.sleep(_PAUSE_S * session.jitter())
-        user = next((one for one in (await access(session)).users if one.name == name), None)
+        user = next((user for user in (await access(session)).users if user.name == name), None)
         tx = begin()
         tx._mark("", change(user), if_version=user.version if user else last_version)
         try:
@@ -57,12 +57,12 @@ async def change_user(
                 session, tx, f"the change of user {name!r}", "check auth.describe()"
             )
         except errors.ConflictError as error:
-            last_version = max((one.actual_version for one in error.conflicts), default=0)
+            last_version = max((conflict.actual_version for conflict in error.conflicts), default=0)
     raise errors.ConflictError(f"user {name!r} kept changing concurrently; nothing was written")
 
 
 async def owner_of(session: Session, token_id: str) -> str:
-    """The user of a token; raises NotFoundError."""
+    """Return the name of a token's user, or raise NotFoundError."""
     for user in (await access(session)).users:
         if any(token.token_id == token_id for token in user.tokens):
             return user.name

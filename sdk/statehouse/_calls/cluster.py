@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import AsyncGenerator, Collection, Iterable
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
 from statehouse._calls import reads
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
+from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import decode
 from statehouse.errors import (
@@ -18,23 +20,16 @@ from statehouse.errors import (
     StatehouseError,
     UnavailableError,
 )
-from statehouse.models.cluster import Leader
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Collection, Iterable
-
-    from statehouse._session.session import Session
-    from statehouse.models.cluster import Member, NodeStatus, StateCopy
-
+from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
 
 HEALTH_WAIT_S: Final = 5.0
-"""How long `health` waits while nodes answer but none of them serves."""
+"""How long `health` waits while nodes respond but none is serving."""
 
 HEALTH_PAUSE_S: Final = 0.1
 
 
 async def status(session: Session, address: str | None) -> NodeStatus:
-    """The status of the node at this address, whatever its cluster is, or of any node of ours."""
+    """Fetch the status of any node in this cluster, or of the given node in any cluster."""
     if address is not None:
         timeout_s = min(2 * ATTEMPT_TIMEOUT_S, session.timeout_s)
         return decode.status_of(await session.status_of(address, timeout_s), address)
@@ -52,21 +47,21 @@ async def status(session: Session, address: str | None) -> NodeStatus:
 
 
 async def _status_of_member(session: Session) -> NodeStatus | None:
-    """The status of a node that serves: others may have an old list of members."""
+    """Fetch the status of a serving node. Other nodes may have an outdated member list."""
     for address in session.addresses():
         with suppress(StatehouseError):
-            found = await _node_status(session, address, ATTEMPT_TIMEOUT_S)
-            if found.lifecycle == "serving":
-                return found
+            node = await _node_status(session, address, ATTEMPT_TIMEOUT_S)
+            if node.lifecycle == "serving":
+                return node
     return None
 
 
 async def health(session: Session) -> str:
-    """ "ok" if a node serves and knows a leader; waits a few seconds for one that starts."""
+    """Return "ok" if a node is serving and knows a leader, waiting briefly for one to start."""
     deadline_s = time.monotonic() + min(HEALTH_WAIT_S, session.timeout_s)
     timeout_s = min(ATTEMPT_TIMEOUT_S, session.timeout_s)
     while True:
-        reasons, answered = [], False
+        reasons, responded = [], False
         for address in session.addresses():
             try:
                 node = await _node_status(session, address, timeout_s)
@@ -75,16 +70,16 @@ async def health(session: Session) -> str:
                 continue
             if node.lifecycle == "serving" and node.leader_name:
                 return "ok"
-            answered = True
+            responded = True
             leader = node.leader_name or "no leader"
             reasons.append(f"{address} is {node.lifecycle} and reports {leader}")
-        if not answered or time.monotonic() >= deadline_s:
-            raise ConnectionError(_together(reasons))
+        if not responded or time.monotonic() >= deadline_s:
+            raise ConnectionError(_join_errors(reasons))
         await session.sleep(HEALTH_PAUSE_S)
 
 
-def _together(reasons: list[str]) -> str:
-    """What each node's reason says, and then once what they all advise."""
+def _join_errors(reasons: list[str]) -> str:
+    """Join the nodes' errors, moving their advice to the end without duplicates."""
     parts = sorted((reason.partition("; ") for reason in reasons), key=lambda part: bool(part[2]))
     advice = dict.fromkeys(part[2] for part in parts if part[2])
     return "; ".join([part[0] for part in parts] + list(advice))
@@ -96,7 +91,7 @@ async def _node_status(session: Session, address: str, timeout_s: float) -> Node
 
 
 async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iterable[Any], None]:
-    """Yields progress until the node at this peer address votes."""
+    """Add the node at this peer address, yielding progress until it is a voter."""
     request = cluster.AddMemberRequest(peer_address=peer_address)
     retry = session.retry_state("AddMember")
     while True:
@@ -113,8 +108,7 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
             if started and isinstance(failure.error, UnavailableError):
                 raise UnavailableError(
                     "adding the member was interrupted and may still complete: check the cluster"
-                    " status"
-                    f" ({failure.error})"
+                    f" status ({failure.error})"
                 ) from None
             if started:
                 raise failure.error from None
@@ -122,13 +116,13 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
 
 
 async def remove_member(session: Session, name: str) -> list[Member]:
-    """Removes a member; returns those that remain."""
+    """Remove a member and return the remaining ones."""
     request = cluster.RemoveMemberRequest(name=name)
     return list(decode.as_read((await reads.ask(session, request)).members))
 
 
 async def transfer_leadership(session: Session, name: str | None) -> Leader:
-    """Transfers leadership to that member, or to the most up-to-date one."""
+    """Transfer leadership to the named member, or to the most up-to-date one."""
     request = cluster.TransferLeadershipRequest(name=name or "")
     response = await reads.ask(session, request)
     return Leader(response.leader_name, response.leader_address, response.term)
@@ -137,7 +131,7 @@ async def transfer_leadership(session: Session, name: str | None) -> Leader:
 async def copy_state(
     session: Session, address: str, known: Collection[bytes]
 ) -> AsyncGenerator[Iterable[StateCopy | bytes], None]:
-    """Yields what the node at this address copies, then the bytes of its files in order."""
+    """Yield the manifest of a node's checkpoint, then the contents of its files in order."""
     request = cluster.CopyStateRequest(known=known)
     try:
         async with aclosing(session.stream("CopyState", address, request)) as messages:
@@ -149,6 +143,6 @@ async def copy_state(
     except FailedAttempt as failure:
         error = failure.error
         if failure.retry and isinstance(error, ServerError):
-            # A connection that broke in the middle of a message.
+            # The connection broke in the middle of a message.
             error = UnavailableError(str(error))
         raise error from None

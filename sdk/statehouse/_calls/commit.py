@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
+from statehouse._session.ids import Op
+from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire.commits import OP_ID, field
 from statehouse.errors import OutcomeUnknownError, StatehouseError, TransactionAbortedError
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from statehouse._session.ids import Op
-    from statehouse._session.session import Session
-
-
 RENEWALS_MAX: Final = 3
-"""How many new identities one commit may take before it gives up."""
+"""How many new client identities one commit may use before it gives up."""
 
 
 class PendingCommit:
-    """One transaction under way; once it is collected, the cluster may forget its op id."""
+    """A commit in flight. Its op id is released when the object is garbage-collected."""
 
     _op: Op | None = None
 
@@ -35,7 +31,7 @@ class PendingCommit:
         """Whether an earlier attempt may have committed it."""
 
     async def send(self) -> state.CommitResponse:
-        """The response to the commit; raises a TransactionError, chosen by session/retry.py."""
+        """Send the commit and return the response, or raise a TransactionError."""
         session = self._session
         retry = session.retry_state("Commit", uncertain=self.uncertain)
         renewals = 0
@@ -50,7 +46,7 @@ class PendingCommit:
                         "Commit", request, retry=retry
                     )
                 except FailedAttempt as expired:
-                    # Later commits need a new identity, whatever becomes of this one.
+                    # Later commits need a new identity, regardless of this one's outcome.
                     session.op_ids.renew(op.identity)
                     if retry.uncertain:
                         await session.pause_or_raise(retry, expired)
@@ -67,7 +63,7 @@ class PendingCommit:
             raise
 
     def finish(self) -> None:
-        """Gives the op id up: the cluster may forget its outcome."""
+        """Release the op id, which allows the cluster to drop its receipt."""
         op = vars(self).pop("_op", None)
         if op is not None:
             self._session.op_ids.close(op)
@@ -78,7 +74,7 @@ class PendingCommit:
         op_ids = self._session.op_ids
         while (op := op_ids.open()) is None:
             op_ids.begin(await _reached_commit_ts(self._session))
-        # If commit() was called again meanwhile, both must send the same op id.
+        # Concurrent calls to commit() must send the same op id.
         first: Op = vars(self).setdefault("_op", op)
         if first is not op:
             op_ids.close(op)
@@ -86,7 +82,7 @@ class PendingCommit:
 
 
 def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -> bytes:
-    """A CommitRequest of those fields under this op id."""
+    """Encode a CommitRequest from the op id and the already encoded fields."""
     identity = op.identity
     begin, end = _identity_fields(identity.client_id, identity.born_at)
     sequence, acknowledged = varint(op.sequence), varint(acknowledged_through)
@@ -96,15 +92,15 @@ def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -
 
 @lru_cache(maxsize=64)
 def _identity_fields(client_id: bytes, born_at: int) -> tuple[bytes, bytes]:
-    """The first and last bytes of all op ids of one client."""
+    """Return the encoded prefix and suffix that all of a client's op ids share."""
     return field(b"\x0a", client_id) + b"\x10", b"\x20" + varint(born_at)
 
 
 async def _reached_commit_ts(session: Session) -> int:
-    """A commit_ts the cluster has reached; also learns the members, and refuses two clusters.
+    """Return a commit_ts that the cluster has reached. Also checks for mixed clusters.
 
-    Any node will do that knows a leader. One that lags may name a commit_ts that is too old, so
-    after an expiry the leader must answer, to a read of no keys.
+    Any node that knows a leader can answer. A lagging node may return a commit_ts that is too old,
+    so after an identity has expired, an empty read is sent to the leader instead.
     """
     try:
         if session.op_ids.has_expired:
@@ -112,7 +108,7 @@ async def _reached_commit_ts(session: Session) -> int:
             return read.served_at
         status = await session.status()
         if status.cluster_id and not status.leader_name:
-            # It may be left over from a cluster that was recovered elsewhere.
+            # The node may be left over from a cluster that was recovered elsewhere.
             await session.unary("GetMany", state.GetManyRequest())
             status = await session.status()
         await session.refuse_mixed_clusters(status)

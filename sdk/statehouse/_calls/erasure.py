@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse_proto.v2 import history_pb2 as wire
 
@@ -11,15 +12,10 @@ from statehouse import errors
 from statehouse._calls import cluster
 from statehouse._calls.erasure_progress import wait_until_cleared
 from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._session.session import Session
 from statehouse._wire import requests
-from statehouse.models.events import RemovalChange
+from statehouse.models.events import ErasureChange, RemovalChange
 from statehouse.models.retention import ErasureStatus, RemainingCopy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from statehouse._session.session import Session
-    from statehouse.models.events import ErasureChange
 
 _REMAINING_MAX: Final = 100
 _ADVICE: Final = {
@@ -36,7 +32,7 @@ _REUSED_ADVICE: Final = (
 
 
 class ErasureRequest(NamedTuple):
-    """What a user wants to be erased, and how."""
+    """The arguments of an erasure."""
 
     namespace: str
     agent_id: str
@@ -53,18 +49,18 @@ class _Preview(NamedTuple):
 
 
 async def dry_run(session: Session, request: ErasureRequest) -> ErasureStatus:
-    """Returns what `erase` would do now; writes nothing."""
+    """Return what `erase` would do now, without writing anything."""
     preview = _require_found(request, await _preview(session, request))
     forks = []
-    kept = []
+    remaining = []
     for fork in _forks_to_erase(request, preview):
-        its = await _preview(session, request._replace(agent_id=fork.agent_id))
-        forks.append(replace(_result(request, its.own, 0), dry_run=True))
-        kept += [_as_fork(copy) for copy in its.related if copy.relation == "newer"]
+        fork_preview = await _preview(session, request._replace(agent_id=fork.agent_id))
+        forks.append(replace(_result(request, fork_preview.own, 0), dry_run=True))
+        remaining += [_as_fork(copy) for copy in fork_preview.related if copy.relation == "newer"]
     erased = {fork.agent for fork in forks}
-    kept += [copy for copy in preview.related if copy.agent_id not in erased]
+    remaining += [copy for copy in preview.related if copy.agent_id not in erased]
     result = replace(_result(request, preview.own, 0), dry_run=True, forks=tuple(forks))
-    return _with_remaining(result, _Preview(preview.own, kept))
+    return _with_remaining(result, _Preview(preview.own, remaining))
 
 
 async def erase(
@@ -73,7 +69,7 @@ async def erase(
     wait_s: float,
     on_progress: Callable[[ErasureStatus], None] | None,
 ) -> ErasureStatus:
-    """Erases values, and waits until no member has them on its disk."""
+    """Erase values, and wait until all members have cleared their disks."""
     try:
         preview = _require_found(request, await _preview(session, request))
     except errors.PermissionDeniedError:
@@ -124,19 +120,20 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
 
 
 def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
-    """Rejects a key or a prefix that never existed: a typo must not look like an erasure."""
+    """Reject a key or prefix that never existed, so that a typo is not reported as erased."""
     key, prefix = request.what.key, request.what.prefix
     if (key or prefix) and not preview.own.found:
-        which = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
+        selection = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
         raise errors.NotFoundError(
-            f"agent {request.agent_id!r} of namespace {request.namespace!r} never had {which}, so "
+            f"agent {request.agent_id!r} of namespace {request.namespace!r} never had"
+            f" {selection}, so "
             "nothing was erased; check the names"
         )
     return preview
 
 
 def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.ErasureReach]:
-    """The forks that need a commit of their own, each before its parent."""
+    """Return the forks that need their own commit, each before its parent."""
     if not request.forks or preview.own.denied:
         return []  # A call that is going to be denied must not erase anything first.
     return [
@@ -151,7 +148,7 @@ def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.Era
 async def _erase_fork(
     session: Session, request: ErasureRequest, fork: wire.ErasureReach
 ) -> list[ErasureStatus]:
-    """Returns no result if the caller may no longer erase the fork; it then counts as a copy."""
+    """Erase one fork. If permission is denied, return nothing, so it is reported as a copy."""
     request = request._replace(agent_id=fork.agent_id)
     own = (await _preview(session, request)).own
     try:
@@ -172,7 +169,7 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
     except errors.AgentNotFoundError:
         if not removes:
             raise
-    # Somebody else has removed it.
+    # Another client has already removed the agent.
     return await _commit(session, request._replace(remove=False), own)
 
 

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse._calls import cluster
+from statehouse._session.session import Session
 from statehouse.errors import StatehouseError
+from statehouse.models.cluster import Member
 from statehouse.models.retention import ErasureStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from statehouse._session.session import Session
-    from statehouse.models.cluster import Member
 
 _log = logging.getLogger("statehouse")
 
@@ -31,12 +28,11 @@ async def wait_until_cleared(
     wait_s: float,
     on_progress: Callable[[ErasureStatus], None] | None,
 ) -> ErasureStatus:
-    """Polls the members until all have confirmed the erasure, or for `wait_s` seconds.
+    """Poll the members until all have confirmed the erasure, or for `wait_s` seconds.
 
-    The erasure has committed, so an unreachable cluster is not an error: its members are pending.
-
-    members: as known before the commit. on_progress: called at once, then whenever the pending
-    members change.
+    The erasure has committed, so an unreachable cluster is not an error: its members stay pending.
+    `members` is the list from before the commit. `on_progress` is called immediately, and whenever
+    the pending members change.
     """
     started_s = time.monotonic()
     progress = ErasureStatus(commit_ts, (), tuple(member.name for member in members))
@@ -73,8 +69,8 @@ async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> 
 
 
 async def _is_clear(session: Session, member: Member, commit_ts: int) -> bool:
-    # Seen from this client, the member's address may lead nowhere, or to another node: after a
-    # restart on another port, or behind a port mapping. The client's own endpoint may still be it.
+    # After a restart on another port, or behind a port mapping, the member's advertised address may
+    # be unreachable or lead to another node. The client's own endpoint may still reach it.
     for address in (member.client_address, None):
         with suppress(StatehouseError):
             status = await cluster.status(session, address)

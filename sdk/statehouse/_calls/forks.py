@@ -16,10 +16,10 @@ from statehouse.models.state import At
 async def fork(
     session: Session, tx: BaseTransaction, agent_id: str, new_agent_id: str, at: At | None
 ) -> ForkPoint:
-    """Makes a new agent with the state of another one."""
+    """Create a new agent from another agent's state."""
     requests.checked_name(new_agent_id, "new_agent_id")
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     tx._mark(new_agent_id, ForkChange(agent_id, point.commit_ts))
-    what = f"the fork {new_agent_id!r} of {agent_id!r}"
-    forked_at = await committed(session, tx, what, f"check lineage({new_agent_id!r})")
+    description = f"the fork {new_agent_id!r} of {agent_id!r}"
+    forked_at = await committed(session, tx, description, f"check lineage({new_agent_id!r})")
     return ForkPoint(new_agent_id, agent_id, point.commit_ts, forked_at)

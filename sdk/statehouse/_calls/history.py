@@ -1,35 +1,28 @@
-"""Reads history: points, versions, diffs, blame, marks and proofs."""
+"""Reads history: points, versions, diffs, provenance, activity and proofs."""
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from statehouse_proto.v2 import cluster_pb2
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import cluster, reads
-from statehouse._session.session import is_stale, method_of
+from statehouse._session.session import Session, StreamPosition, is_stale, method_of
 from statehouse._transport import status_codes
 from statehouse._transport.failure import FailedAttempt
 from statehouse._verify import Chain
 from statehouse._wire import decode, requests
 from statehouse.errors import HistoryReplacedError, HistoryRewrittenError, TrimmedError
 from statehouse.models.activity import RecentAgents, RecentRuns
-from statehouse.models.history import Head, Verification
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable
-
-    from statehouse._session.session import Session
-    from statehouse._session.streams import StreamPosition
-    from statehouse.models.diff import Diff
-    from statehouse.models.explanation import Explanation
-    from statehouse.models.history import KeyVersion
-
+from statehouse.models.diff import Diff
+from statehouse.models.explanation import Explanation
+from statehouse.models.history import Head, KeyVersion, Verification
 
 Page = TypeVar("Page", RecentAgents, RecentRuns)
 
@@ -38,23 +31,26 @@ Page = TypeVar("Page", RecentAgents, RecentRuns)
 
 
 async def resolve(session: Session, request: wire.ResolveRequest) -> Head:
-    """The commit that a point names."""
+    """Resolve a point to its commit."""
     response = await reads.ask(session, request)
-    return decode.facts_of(Head, response, cluster_id=session.cluster_id)
+    return decode.to_model(Head, response, cluster_id=session.cluster_id)
 
 
 async def head(session: Session, request: wire.ResolveRequest, address: str | None) -> Head:
-    """The same, but for a trimmed commit the next one whose hash is left; address: of this node."""
+    """Like `resolve`, but a trimmed commit resolves to the next one that still has a hash.
+
+    `address` selects the node to ask.
+    """
     if address is not None:
         response = await session.call_node("Resolve", address, request, session.timeout_s)
     else:
         response = await reads.ask(session, request)
     commit_ts = response.hash_of or response.commit_ts
-    return decode.facts_of(Head, response, commit_ts=commit_ts, cluster_id=session.cluster_id)
+    return decode.to_model(Head, response, commit_ts=commit_ts, cluster_id=session.cluster_id)
 
 
 async def now(session: Session, namespace: str, *, stale: bool = False) -> Head:
-    """The last commit."""
+    """Return the latest commit."""
     return await resolve(session, requests.resolve(namespace, None, None, stale=stale))
 
 
@@ -66,9 +62,9 @@ async def read_range(
     follow: bool = False,
     from_now: bool = False,
 ) -> AsyncGenerator[Iterable[Any], None]:
-    """Yields what there is from the request's point `start` to its `end`, or from now on.
+    """Stream the range from the request's `start` to its `end`, or from now on.
 
-    Labels are resolved first, as they may move during a long read.
+    Labels are resolved first, because they may move during a long read.
     """
     stale = is_stale(request)
     if from_now:
@@ -93,14 +89,14 @@ class _VersionsPosition:
 
     def __init__(self, request: wire.VersionsRequest) -> None:
         self._request = request
-        self._left = request.limit or math.inf
+        self._remaining = request.limit or math.inf
         self._pinned_at = 0
-        """The commit_ts of the first response with versions: later versions are left out."""
+        """The commit_ts of the first response with versions. Later versions are omitted."""
 
     def next_request(self) -> wire.VersionsRequest | None:
         if self._request.limit:
-            self._request.limit = int(self._left)
-        return self._request if self._left else None
+            self._request.limit = int(self._remaining)
+        return self._request if self._remaining else None
 
     def new_items(self, response: wire.VersionsResponse) -> Iterable[KeyVersion] | None:
         if self._request.HasField("verified"):
@@ -110,7 +106,7 @@ class _VersionsPosition:
         if not versions:
             return None
         self._pinned_at = pinned_at
-        self._left -= len(versions)
+        self._remaining -= len(versions)
         self._request.after_version = versions[-1].record.version
         return map(decode.as_read, versions)
 
@@ -118,22 +114,22 @@ class _VersionsPosition:
 def versions(
     session: Session, request: wire.VersionsRequest
 ) -> AsyncGenerator[Iterable[Any], None]:
-    """Yields the versions of a key, as of the moment the read began."""
+    """Yield the versions of a key, as of the start of the read."""
     return read_range(session, request, _VersionsPosition(request))
 
 
 async def diff(session: Session, request: wire.DiffRequest) -> Diff:
-    """The differences between two points, or two agents."""
+    """Fetch the differences between two points or two agents."""
     return decode.diff_of(request, await session.collect(request))
 
 
 async def explain(session: Session, request: wire.ExplainRequest) -> Explanation:
-    """The commits that led to a value."""
+    """Fetch the commits that led to a value."""
     return decode.explanation_of(request, await session.collect(request))
 
 
 async def cursor(session: Session, namespace: str, name: str) -> wire.Cursor:
-    """One cursor; even one that does not exist has a version."""
+    """Fetch a cursor. It has a version even if it does not exist."""
     request = requests.build(wire.GetCursorRequest, namespace=namespace, name=name)
     response: wire.GetCursorResponse = await reads.ask(session, request)
     return response.cursor
@@ -143,12 +139,12 @@ async def cursor(session: Session, namespace: str, name: str) -> wire.Cursor:
 
 
 async def recent(session: Session, request: Any, kind: type[Page], field: str) -> Page:
-    """One page of agents or runs by their last commit: the `field` of each response."""
+    """Fetch one page of recent agents or runs from `field` of each response."""
     if not request.limit:
         return kind((), request.before or None)
     responses = await session.collect(request)
-    found = [one for response in responses for one in decode.as_read(getattr(response, field))]
-    return kind(tuple(found), responses[-1].next or None)
+    items = [item for response in responses for item in decode.as_read(getattr(response, field))]
+    return kind(tuple(items), responses[-1].next or None)
 
 
 # -- Proofs
@@ -157,10 +153,10 @@ async def recent(session: Session, request: Any, kind: type[Page], field: str) -
 async def verify(
     session: Session, request: wire.VerifyRequest, address: str | None
 ) -> AsyncGenerator[Iterable[Any], None]:
-    """Yields the progress of one node that checks its own history.
+    """Yield the progress of a node that verifies its own history.
 
-    Without an address, nodes are tried until one responds. After that a failure is final: another
-    node would start again, on another copy.
+    Without an address, nodes are tried until one responds. After that, a failure is final, because
+    another node would start over on a different replica.
     """
     retry = session.retry_state("Verify")
     while True:
@@ -168,13 +164,13 @@ async def verify(
         last: Verification | None = None
         try:
             if not address:
-                # The check has no deadline, so a node that hangs must be skipped before it.
+                # Verification has no deadline, so skip an unresponsive node first.
                 timeout_s = retry.timeout_s(time.monotonic())
                 await session.call("Status", cluster_pb2.StatusRequest(), node, timeout_s)
             async with aclosing(session.stream("Verify", node, request)) as responses:
                 async for response in responses:
                     bad = response.bad_commit_ts or None
-                    last = decode.facts_of(Verification, response, address=node, bad_commit_ts=bad)
+                    last = decode.to_model(Verification, response, address=node, bad_commit_ts=bad)
                     yield (last,)
             if last is None or not last.finished:
                 raise status_codes.stream_ended(node)
@@ -188,7 +184,7 @@ async def verify(
 
 
 class _ChainPosition:
-    """How far the chain of hashes has been read and checked."""
+    """How far the hash chain has been read and verified."""
 
     def __init__(self, chain: Chain, through: int) -> None:
         self._chain = chain
@@ -220,7 +216,7 @@ class _ChainPosition:
 
 
 async def verify_consistency(session: Session, old: Head, namespace: str) -> Head:
-    """The present head, once its history is proved to contain `old`."""
+    """Prove that the current history extends `old`, and return the current head."""
     try:
         return await _prove_extension(session, old, namespace)
     except HistoryRewrittenError as error:
@@ -230,8 +226,7 @@ async def verify_consistency(session: Session, old: Head, namespace: str) -> Hea
         raise HistoryReplacedError(
             f"the head belongs to cluster {old.cluster_id}, but this is cluster"
             f" {session.cluster_id}, restored from commit {status.restored_at} of"
-            f" {status.restored_from or 'none'}: "
-            f"{error}",
+            f" {status.restored_from or 'none'}: {error}",
             status.restored_from,
             status.restored_at,
         ) from None

@@ -16,7 +16,7 @@ from statehouse.models.state import At
 async def set_label(
     session: Session, tx: BaseTransaction, agent_id: str, name: str, at: At | None
 ) -> int:
-    """Sets a label; returns the commit_ts that it names."""
+    """Set a label and return the commit_ts that it points to."""
     requests.checked_own_label(name)
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     if point.commit_ts == 0:
@@ -30,7 +30,7 @@ async def set_label(
 
 
 async def delete_label(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
-    """Deletes a label; returns the commit_ts of the deletion. Raises LabelNotFoundError."""
+    """Delete a label and return the deletion's commit_ts, or raise LabelNotFoundError."""
     tx._mark(agent_id, LabelChange(requests.checked_own_label(name), 0))
     try:
         return await committed(

@@ -1,4 +1,4 @@
-"""Takes, renews and gives back leases, and waits for those of others."""
+"""Acquires, renews, releases and revokes leases."""
 
 from __future__ import annotations
 
@@ -6,37 +6,35 @@ import math
 import time
 from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
+from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import commits
 from statehouse.models.events import LeaseChange
-
-if TYPE_CHECKING:
-    from statehouse._session.session import Session
-    from statehouse.models.leases import HeldLease
+from statehouse.models.leases import HeldLease
 
 WAIT_S_MAX: Final = 10.0
-"""How long one call waits for the end of somebody else's lease."""
+"""How long one call waits for another client's lease to end."""
 
 BRIEF_S: Final = 0.2
-"""Renewals begin after this long: a lease that is given back sooner costs two commits only."""
+"""Renewals start after this long, so a lease that is released sooner costs only two commits."""
 
 _LATE_S: Final = 0.2
-"""How late the answer to a wait may come."""
+"""How late the response to a wait may arrive."""
 
 _LOST: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
-async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
-    """Takes a lease; waits up to `wait_s` for its holder, then raises LeaseHeldError."""
+async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
+    """Acquire a lease, waiting up to `wait_s` for its holder before raising LeaseHeldError."""
     give_up_at_s = time.monotonic() + wait_s
-    # Asked before the lease is taken, so that a failure leaves nothing held.
+    # Fetched first, so that a failure does not leave the lease held.
     lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
@@ -44,32 +42,32 @@ async def take(session: Session, lease: HeldLease, wait_s: float) -> None:
         tx._mark(lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6)))
         try:
             advice = "wait until it expires"
-            commit_ts = await committed(session, tx, f"taking {lease}", advice)
+            commit_ts = await committed(session, tx, f"acquiring {lease}", advice)
         except errors.LeaseHeldError:
             if time.monotonic() >= give_up_at_s:
                 raise
             await _wait_for_end(session, lease, give_up_at_s)
         except BaseException:
-            # The commit may still succeed, and then nobody would give the lease back.
+            # The commit may still succeed, leaving a lease that is never released.
             if tx._is_in_doubt():
-                session.repeat(0.0, _give_back_unused, copy(lease), tx)
+                session.repeat(0.0, _release_abandoned, copy(lease), tx)
             raise
         else:
             lease._set_held(commit_ts, sent_s)
-            # When the answer took longer than the ttl, the lease may be over already.
+            # If the response took longer than the TTL, the lease may already have expired.
             if time.monotonic() < sent_s + lease.ttl or await renew(session, lease) is not None:
                 return
 
 
 async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> None:
-    """Returns when the lease, whoever holds it, may have ended, or when the time has come."""
+    """Wait until the lease may have ended, whichever client holds it, or until `until_s`."""
 
     async def attempt(address: str, _: object, request: Any, timeout_s: float) -> Any:
         timeout_s = request.wait_ms / 1000 + ATTEMPT_TIMEOUT_S
         return await session.call("WaitForLease", request, address, timeout_s)
 
     while (left_s := until_s - time.monotonic()) > 0:
-        # Half of the time is left to find the next leader.
+        # Leave half of the timeout for finding a new leader.
         request = _wait_request(lease, min(left_s, session.timeout_s / 2))
         response = await session.unary("WaitForLease", request, attempt=attempt)
         if response.ended:
@@ -86,15 +84,15 @@ def _wait_request(lease: HeldLease, left_s: float) -> state.WaitForLeaseRequest:
 
 
 async def renew(session: Session, lease: HeldLease) -> float | None:
-    """Renews a lease when that is due, or at once if it seems to have ended.
+    """Renew a lease when it is due, or immediately if it appears to have ended.
 
-    Returns the seconds until the next call, or None: it is lost.
+    Returns the seconds until the next call, or None if the lease is no longer held.
     """
     token, due_s = lease.commit_ts, lease.renewed_s + lease.ttl / 3
     if not await _has_ended(session, lease, due_s) and (left_s := due_s - time.monotonic()) > 0:
         return left_s
     if not token or lease.commit_ts != token:
-        return None  # given back meanwhile
+        return None  # Released in the meantime.
     sent_s = time.monotonic()
     tx = BaseTransaction(lease.namespace, None, None)
     tx._operations.append(commits.renewal(lease, token))
@@ -113,7 +111,10 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
 
 
 async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool:
-    """Whether a node says so before a moment; no failure may hold up the renewal."""
+    """Return whether a node reports the lease's end before `until_s`.
+
+    Failures return False immediately, so that they cannot delay the renewal.
+    """
     retry = session.retry_state("WaitForLease")
     while (left_s := until_s - time.monotonic()) > 0:
         address = await session.choose_node(retry, leader=True)
@@ -121,7 +122,7 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
         try:
             response = await session.call("WaitForLease", request, address, left_s + _LATE_S)
         except FailedAttempt as failure:
-            # A late answer to a wait is no sign of a broken node.
+            # A late response to a long poll does not mean that the node has failed.
             if not failure.timed_out:
                 session.note_failure(address, failure)
             return False
@@ -130,8 +131,8 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
     return False
 
 
-async def give_back(session: Session, lease: HeldLease) -> None:
-    """Ends a lease. One that cannot be given back now ends by itself."""
+async def release(session: Session, lease: HeldLease) -> None:
+    """Release a lease. If the cluster is unavailable, the lease is left to expire."""
     if not lease.commit_ts:
         lease.check()
     tx = BaseTransaction(lease.namespace, None, None)
@@ -147,15 +148,15 @@ async def give_back(session: Session, lease: HeldLease) -> None:
     lease._set_ended()
 
 
-async def _give_back_unused(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
-    """Ends a lease whose holder left while it was taken; else it would last for its ttl."""
+async def _release_abandoned(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
+    """Release a lease whose acquisition was interrupted, instead of waiting for its TTL."""
     with suppress(errors.StatehouseError):
         lease._set_held(await tx._commit(session), time.monotonic())
-        await give_back(session, lease)
+        await release(session, lease)
 
 
-async def end(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
-    """Ends a lease, whoever holds it; returns the commit_ts."""
+async def revoke(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
+    """Revoke a lease regardless of its holder, and return the commit_ts."""
     tx._mark(agent_id, LeaseChange(name, "", 0))
-    what = f"revoking lease {name!r}" if name else f"revoking the claim on {agent_id!r}"
-    return await committed(session, tx, what, "list the leases")
+    description = f"revoking lease {name!r}" if name else f"revoking the claim on {agent_id!r}"
+    return await committed(session, tx, description, "list the leases")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing
+from datetime import timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
@@ -22,35 +24,25 @@ from statehouse._merge.ancestry import (
     newest_first,
     uniform_ranges,
 )
-from statehouse._merge.steps import merge_steps
-from statehouse._merge.three_way import KeyValues, merge
+from statehouse._merge.steps import MergeStep, merge_steps
+from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.managed import check_unmanaged
-from statehouse.models.diff import ABSENT, value_or_absent
+from statehouse.models.diff import ABSENT, Diff, value_or_absent
 from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
-from statehouse.models.merge import Merge
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from datetime import timedelta
-
-    from statehouse._merge.steps import MergeStep
-    from statehouse._merge.three_way import Choices, Outcome
-    from statehouse._session.session import Session
-    from statehouse.models.diff import Diff
-    from statehouse.models.merge import MergedKey
-    from statehouse.models.state import At
-
+from statehouse.models.merge import Merge, MergedKey
+from statehouse.models.state import At
 
 Bases = tuple[State, ...]
-"""The newest states that both sides contain, the latest first; none contains another."""
+"""The newest states that both sides contain, latest first. None of them contains another."""
 
 
 class MergeRequest(NamedTuple):
-    """What a user wants to be merged, and how."""
+    """The arguments of a merge."""
 
     namespace: str
     source: str
@@ -61,11 +53,11 @@ class MergeRequest(NamedTuple):
     prefix: str = ""
     source_at: At | None = None
     atomic: bool = True
-    """Whether all must be merged by one commit."""
+    """Whether the merge must be a single commit."""
 
 
 async def merge_agents(session: Session, request: MergeRequest) -> Merge:
-    """Merges; starts again when the target was written to meanwhile."""
+    """Run a merge, restarting it if the target is written concurrently."""
     source_ts = None
     if request.source_at is not None:
         point = requests.resolve(request.namespace, request.source, request.source_at)
@@ -86,7 +78,7 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
 
 
 class _Merging:
-    """One merge: its attempts, and what they have committed."""
+    """The state of one merge across its attempts."""
 
     def __init__(self, session: Session, request: MergeRequest, source_ts: int | None) -> None:
         self._session = session
@@ -96,18 +88,18 @@ class _Merging:
         self._written: tuple[MergedKey, ...] = ()
         self._commit_ts: int | None = None
         self._label_versions: dict[str, int] = {}
-        """Versions of the target's labels, with those of deleted ones, which no list shows."""
+        """The versions of the target's labels, including deleted ones, which are not listed."""
         self._ancestries: dict[State, Ancestry] = {}
 
     def learn_versions(self, error: errors.ConflictError) -> None:
-        """Notes the versions of labels that caused a conflict."""
+        """Record the versions of the labels that caused a conflict."""
         for conflict in error.conflicts:
             if conflict.key.startswith("label "):
                 name = conflict.key.removeprefix("label ")
                 self._label_versions[name] = conflict.actual_version
 
     async def attempt(self) -> Merge:
-        """Merges what is not merged yet; ConflictError if the target changes meanwhile."""
+        """Merge what remains. Raises ConflictError if the target changes concurrently."""
         request = self._request
         now = (await history.now(self._session, request.namespace)).commit_ts
         source = State(request.source, now if self._source_ts is None else self._source_ts)
@@ -117,14 +109,14 @@ class _Merging:
         keys: list[KeyValues] = []
         for bases, ranges in groups.items():
             keys += await self._changes(bases, ranges, source, target)
-        keys.sort(key=lambda one: one.key)
+        keys.sort(key=lambda change: change.key)
         check_unmanaged("merge", request.target, (change.key for change in keys))
         outcome = merge(keys, request.choices)
         if request.dry_run:
             return self._result(base, source, now, outcome)
         if outcome.conflicts:
-            raise self._undecided(outcome)
-        if keys or await self._has_news(source, target):
+            raise self._conflict_error(outcome)
+        if keys or await self._has_new_commits(source, target):
             steps = merge_steps(
                 outcome.written,
                 self._ancestries[source],
@@ -150,7 +142,7 @@ class _Merging:
             commit_ts=self._commit_ts,
         )
 
-    def _undecided(self, outcome: Outcome) -> errors.MergeConflictError:
+    def _conflict_error(self, outcome: Outcome) -> errors.MergeConflictError:
         conflicts, request = outcome.conflicts, self._request
         listed = "; ".join(str(conflict) for conflict in conflicts[:8])
         more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
@@ -161,7 +153,7 @@ class _Merging:
         )
 
     def trimmed(self, error: errors.TrimmedError) -> errors.TrimmedError:
-        """Returns the error for a merge that needs a state which is no longer retained."""
+        """Return the error for a merge that needs a trimmed state."""
         request = self._request
         needed = "their merge base" + ("" if request.source_at is None else " or source_at")
         return errors.TrimmedError(
@@ -179,12 +171,12 @@ class _Merging:
     # -- Bases
 
     async def _ranges_by_bases(self, source: State, target: State) -> dict[Bases, list[KeyRange]]:
-        """The keys to merge, by the bases that count for them."""
-        one, other = await self._ancestry(source), await self._ancestry(target)
-        self._label_versions |= other.label_versions
+        """Group the key ranges to merge by their merge bases."""
+        theirs, ours = await self._ancestry(source), await self._ancestry(target)
+        self._label_versions |= ours.label_versions
         groups: dict[Bases, list[KeyRange]] = {}
-        for keys in uniform_ranges(self._keys, one, other):
-            bases = await self._newest(one, other, keys.start)
+        for keys in uniform_ranges(self._keys, theirs, ours):
+            bases = await self._newest(theirs, ours, keys.start)
             if not bases:
                 raise errors.UnrelatedAgentsError(
                     f"agents {source.agent_id!r} and {target.agent_id!r} have no common ancestor:"
@@ -194,7 +186,7 @@ class _Merging:
         return groups
 
     async def _newest(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
-        """The states that both sides contain, without those that a newer one contains."""
+        """Return the states that both sides contain, except those contained in a newer one."""
         points = source.points(key), target.points(key)
         latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
         common = common_states(*points)
@@ -207,7 +199,7 @@ class _Merging:
             later = State(base.agent_id, latest[base.agent_id])
             removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
             if removed_at > base.commit_ts:
-                # The name was used anew. Both may contain a state of the agent before.
+                # The name was reused. Both sides may contain a state of the previous generation.
                 earlier = [
                     await self._point_before(side, later.agent_id, removed_at, key)
                     for side in (source, target)
@@ -221,21 +213,23 @@ class _Merging:
             if common:
                 for agent_id, point in (await self._ancestry(base)).points(key).items():
                     contained[agent_id] = max(point, contained.get(agent_id, -1))
-                common = [one for one in common if contained.get(one.agent_id, -1) < one.commit_ts]
+                common = [
+                    other for other in common if contained.get(other.agent_id, -1) < other.commit_ts
+                ]
         return bases
 
     async def _is_unchanged(self, state: State, since: int | None) -> bool:
-        """Whether nothing was written to an agent between a commit_ts and one of its states."""
+        """Return whether the agent was not written between `since` and this state."""
         if since is None or await self._last_commit(state) > since:
             return False
         # Retention may have trimmed the events. A base that is too old would undo deletions.
         return not (await self._diff(State(state.agent_id, since), state)).keys
 
     async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
-        """The last point before `commit_ts` up to where a side contains an agent; 0: none."""
+        """Return the last point before `commit_ts` up to which a side contains an agent, or 0."""
         point = side.point_before(agent_id, commit_ts, key)
-        # Merges of the later agent of this name have moved the label, here and in others that were
-        # merged into this one. At that moment they had it still.
+        # Merges of a later generation of the name have moved the label, here and in agents that
+        # were merged into this one. At `commit_ts` they still had the old label.
         for other_id, through in side.points(key).items():
             # One label cannot name two generations, so a contained state may know an earlier one.
             contained = await self._ancestry(State(other_id, through))
@@ -244,16 +238,16 @@ class _Merging:
                 continue
             then = await self._ancestry(State(other_id, min(through, commit_ts)))
             earlier = then.point_before(agent_id, commit_ts, key)
-            if earlier > point and await self._is_one_life(other_id, commit_ts, through):
+            if earlier > point and await self._is_same_generation(other_id, commit_ts, through):
                 point = earlier
         return point
 
-    async def _is_one_life(self, agent_id: str, first: int, last: int) -> bool:
-        """Whether the name was not used anew between the two."""
+    async def _is_same_generation(self, agent_id: str, first: int, last: int) -> bool:
+        """Return whether the agent's name was not reused between the two commits."""
         return last <= first or (await self._ancestry(State(agent_id, last))).removed_at < first
 
     async def _last_commit(self, state: State) -> int:
-        """The last commit that wrote to the agent by then; 0 if there was none."""
+        """Return the last commit that wrote to the agent as of this state, or 0."""
         namespace, end_ts = self._request.namespace, state.commit_ts
         while True:
             request = requests.replay(namespace, state.agent_id, None, end_ts, last=1)
@@ -279,11 +273,11 @@ class _Merging:
             self._ancestries[state] = Ancestry(state, lineage, labels)
         return self._ancestries[state]
 
-    async def _has_news(self, source: State, target: State) -> bool:
-        """Whether the source has commits that the target does not contain.
+    async def _has_new_commits(self, source: State, target: State) -> bool:
+        """Return whether the source has commits that the target does not contain.
 
-        They must be recorded even if no key differs in the end: a key that the source wrote and
-        deleted again may come to the target from a third agent, which has not seen the deletion.
+        They must be recorded even if no key differs: a key that the source wrote and then deleted
+        may reach the target from a third agent that has not seen the deletion.
         """
         last_ts = await self._last_commit(source)
         last = Part(State(source.agent_id, last_ts), self._keys)
@@ -295,22 +289,27 @@ class _Merging:
     async def _changes(
         self, bases: Bases, ranges: list[KeyRange], source: State, target: State
     ) -> list[KeyValues]:
-        """What each key holds that the source changed, within the ranges."""
+        """Return the values of each key in the ranges that the source changed."""
         diffs = [(await self._diff(base, source), await self._diff(base, target)) for base in bases]
-        found = changed_keys(diffs)
-        changes = [one for one in found if any(keys.covers(one.key) for keys in ranges)]
-        # Some are new. Others are missing in a base and in the target because they were erased.
-        added = [one.key for one in changes if one.target is ABSENT and one.source is not ABSENT]
+        changed = changed_keys(diffs)
+        changes = [change for change in changed if any(keys.covers(change.key) for keys in ranges)]
+        # These keys are either new, or missing in a base and the target because they were erased.
+        added = [
+            change.key
+            for change in changes
+            if change.target is ABSENT and change.source is not ABSENT
+        ]
         erased = {key for base in bases for key in await self._erased(base, added)}
-        return [one._replace(is_erased=one.key in erased) for one in changes]
+        return [change._replace(is_erased=change.key in erased) for change in changes]
 
     async def _erased(self, at: State, keys: list[str]) -> set[str]:
-        """Those of the keys that held a value then which was erased since."""
-        found: set[str] = set()
+        """Return the keys whose value in this state has since been erased."""
+        erased: set[str] = set()
         for start in range(0, len(keys), GET_MANY_KEYS_MAX):
             request = self._without_values(at, keys[start : start + GET_MANY_KEYS_MAX])
-            found |= {one.key for one in await reads.get_many(self._session, request) if one.erased}
-        return found
+            records = await reads.get_many(self._session, request)
+            erased |= {record.key for record in records if record.erased}
+        return erased
 
     def _without_values(self, at: State, keys: list[str], **more: bool) -> state.GetManyRequest:
         return requests.build(
@@ -363,8 +362,8 @@ class _Merging:
         versions.update(zip(names, tx.versions[len(step.written) :], strict=True))
 
     async def _ttls(self, step: MergeStep, source: State) -> dict[str, timedelta]:
-        """For how long the source had written the values that are brought over unchanged."""
-        taken = [one.key for one in step.written if one.how.endswith("source")]
+        """Return the source's TTL for each value that is merged unchanged."""
+        taken = [change.key for change in step.written if change.how.endswith("source")]
         if not taken:
             return {}
         request = self._without_values(source, taken, with_ttl=True)
@@ -372,7 +371,7 @@ class _Merging:
 
 
 def changed_keys(diffs: Sequence[tuple[Diff, Diff]]) -> Iterator[KeyValues]:
-    """The keys that the source changed, from what source and target changed since each base."""
+    """Yield the keys that the source changed, given both sides' diffs from each base."""
     by_source = [{change.key: change for change in theirs.keys} for theirs, _ in diffs]
     by_target = [{change.key: change for change in ours.keys} for _, ours in diffs]
     for key in dict.fromkeys(chain.from_iterable(by_source)):
@@ -384,8 +383,8 @@ def changed_keys(diffs: Sequence[tuple[Diff, Diff]]) -> Iterator[KeyValues]:
         yield KeyValues(key, bases, source, next(afters, bases[0]))
 
 
-def _metadata(given: bytes | None, base: State, source: State) -> bytes:
-    metadata = state.Metadata.FromString(given or b"")
+def _metadata(encoded: bytes | None, base: State, source: State) -> bytes:
+    metadata = state.Metadata.FromString(encoded or b"")
     metadata.extra["merge.source"] = source.agent_id
     metadata.extra["merge.source_ts"] = str(source.commit_ts)
     metadata.extra["merge.base"] = base.agent_id

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._session.session import is_stale, method_of
+from statehouse._session.session import Session, is_stale, method_of
 from statehouse._wire import commits, decode
 from statehouse.errors import TooLargeError, UpgradeNeededError
-
-if TYPE_CHECKING:
-    from statehouse._session.session import Session
-    from statehouse.models.state import StateResult
-
+from statehouse.models.state import StateResult
 
 _VERIFIED: Final = state.GetRequest(verified=common.Verified()).SerializeToString()
-"""Encoded messages may be appended: it keeps a head that is there already."""
+"""Appended to an encoded request. Protobuf merges it with a head that is already set."""
 
 
 async def get_place(
@@ -29,9 +25,9 @@ async def get_place(
     stale: bool = False,
     verified: bool = False,
 ) -> StateResult:
-    """One key, now or at a commit_ts; `place`: its names, encoded by wire/commits.py.
+    """Read one key, now or at a commit_ts. `place` is its address from `commits.place`.
 
-    They are the beginning of a GetRequest, so the most frequent read builds no message.
+    That encoding is a prefix of a GetRequest, so the most frequent read builds no message object.
     """
     request = place if at is None else place + commits.read_at(at)
     if verified:
@@ -43,9 +39,9 @@ async def get_place(
 
 
 async def get_many(session: Session, request: state.GetManyRequest) -> list[StateResult]:
-    """Several keys at one commit_ts, one result for each, in order.
+    """Read several keys at one commit_ts, and return their results in order.
 
-    Records too large for one message are read in halves, the second at the commit_ts of the first.
+    If the response is too large, the keys are read in halves, at the first half's commit_ts.
     """
     try:
         response: state.GetManyResponse = await ask(session, request)
@@ -62,13 +58,15 @@ async def get_many(session: Session, request: state.GetManyRequest) -> list[Stat
 
 
 async def get_ttls(session: Session, request: state.GetManyRequest) -> dict[str, timedelta]:
-    """For how long the values of keys were written, where they were to end."""
+    """Return the TTL with which each key's value was written, for the keys that have one."""
     response: state.GetManyResponse = await ask(session, request)
-    return {one.key: timedelta(0, 0, one.ttl_us) for one in response.records if one.ttl_us}
+    return {
+        record.key: timedelta(0, 0, record.ttl_us) for record in response.records if record.ttl_us
+    }
 
 
 def check_verified(*responses: Any) -> None:
-    """Refuses the answers of a node that does not know how to verify them."""
+    """Reject responses from a node that does not support verified reads."""
     if not all(response.verified for response in responses):
         raise UpgradeNeededError(
             "the node's release does not support verified reads: upgrade it, or omit verified"
@@ -76,13 +74,13 @@ def check_verified(*responses: Any) -> None:
 
 
 async def ask(session: Session, request: Any) -> Any:
-    """The response to a request that is answered by one message."""
+    """Make the unary call for a request and return its response."""
     return await session.unary(method_of(request), request, stale=is_stale(request))
 
 
 async def model(session: Session, request: Any, kind: type[decode.ModelT]) -> decode.ModelT:
-    """The same as a model; what the response does not repeat is taken from the request."""
-    return decode.facts_of(kind, await ask(session, request), request)
+    """Make a unary call and build a model from the response and, for missing fields, the request."""
+    return decode.to_model(kind, await ask(session, request), request)
 
 
 async def _collect(session: Session, request: Any) -> list[Any]:
@@ -94,13 +92,13 @@ async def _collect(session: Session, request: Any) -> list[Any]:
 
 
 async def items(session: Session, request: Any, field: str) -> list[Any]:
-    """The items of a list, which stand in `field` of each response."""
+    """Return the decoded items in `field` of each response of a stream."""
     responses = await _collect(session, request)
     return [decode.as_read(item) for response in responses for item in getattr(response, field)]
 
 
 async def scan(session: Session, request: state.ScanRequest) -> tuple[list[StateResult], int]:
-    """The live records of one agent, and the commit_ts of that state."""
+    """Return the live records of one agent, and the commit_ts that was read."""
     responses: list[state.ScanResponse] = await _collect(session, request)
     results = [
         decode.result_of(record, response.served_at)
@@ -111,9 +109,9 @@ async def scan(session: Session, request: state.ScanRequest) -> tuple[list[State
 
 
 async def read_many(session: Session, request: state.ReadManyRequest) -> tuple[list[Any], int]:
-    """A result for each query of a key, a list of them for each other one, and the commit_ts.
+    """Return one result per key query and a list per scan query, and the commit_ts.
 
-    That is the one of the queries that name none.
+    The commit_ts is the one used for queries that have no point of their own.
     """
     answers: list[list[StateResult]] = [[] for _ in request.queries]
     responses: list[state.ReadManyResponse] = await _collect(session, request)
@@ -128,20 +126,20 @@ async def read_many(session: Session, request: state.ReadManyRequest) -> tuple[l
             served_at = moments[answer.query] if moments else response.served_at
             answers[answer.query].append(decode.result_of(answer.record, served_at))
     results = [
-        found[0] if query.WhichOneof("what") == "key" else found
-        for query, found in zip(request.queries, answers, strict=True)
+        records[0] if query.WhichOneof("what") == "key" else records
+        for query, records in zip(request.queries, answers, strict=True)
     ]
     return results, responses[0].served_at
 
 
 async def _get_halves(session: Session, request: state.GetManyRequest) -> list[StateResult]:
     middle = len(request.keys) // 2
-    one, other = state.GetManyRequest(), state.GetManyRequest()
-    one.CopyFrom(request)
-    other.CopyFrom(request)
-    del one.keys[middle:], other.keys[:middle]
-    results = await get_many(session, one)
-    other.at.commit_ts = results[0].served_at
+    first, second = state.GetManyRequest(), state.GetManyRequest()
+    first.CopyFrom(request)
+    second.CopyFrom(request)
+    del first.keys[middle:], second.keys[:middle]
+    results = await get_many(session, first)
+    second.at.commit_ts = results[0].served_at
     # Another node may lag behind the one that served the first half.
-    other.consistency = common.CONSISTENCY_LINEARIZABLE
-    return results + (await get_many(session, other))
+    second.consistency = common.CONSISTENCY_LINEARIZABLE
+    return results + (await get_many(session, second))

@@ -1,24 +1,19 @@
-"""Replays and follows events, in order, without gap or repeat."""
+"""Streams events in order, without gaps or duplicates."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import history
-from statehouse._session.session import is_stale
+from statehouse._session.session import Session, is_stale
 from statehouse._wire import decode
-from statehouse.models.events import Progress
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable, Iterator
-
-    from statehouse_proto.v2 import state_pb2 as state
-
-    from statehouse._session.session import Session
-    from statehouse.models.events import ReplayEvent
+from statehouse.models.events import Progress, ReplayEvent
 
 
 class _ReplayPosition:
@@ -26,12 +21,12 @@ class _ReplayPosition:
 
     def __init__(self, request: state.ReplayRequest, *, progress: bool) -> None:
         self._request = request
-        self._left = request.limit or math.inf
+        self._remaining = request.limit or math.inf
         self._progress = progress
         self._through = 0
         """Every event in scope up to this commit_ts was delivered."""
         self.began_at = 0
-        """The last commit when a follower began that takes what is left of the past."""
+        """The latest commit when a watch began that starts with the untrimmed history."""
 
     def next_request(self) -> state.ReplayRequest | None:
         request = self._request
@@ -42,14 +37,14 @@ class _ReplayPosition:
                 # From here on, events that were trimmed before they were read must be an error.
                 request.what_is_left = False
         if request.limit:
-            request.limit = int(self._left)
-        return request if self._left else None
+            request.limit = int(self._remaining)
+        return request if self._remaining else None
 
     def new_items(self, response: state.ReplayResponse) -> Iterable[Any] | None:
         events = [event for event in response.events if event.commit_ts > self._through]
         if events:
             self._through = events[-1].commit_ts
-            self._left -= len(events)
+            self._remaining -= len(events)
             decoded = self._decode(events)
             if not self._progress:
                 return decoded
@@ -60,24 +55,24 @@ class _ReplayPosition:
         return (Progress(self._through),) if self._progress else None
 
     def _decode(self, events: Iterable[state.Event]) -> Iterator[ReplayEvent]:
-        """Decodes each event only when the user asks for it."""
+        """Decode events lazily, as the caller iterates."""
         request, event_of = self._request, decode.event_of
         namespace, agent_id = request.namespace, request.agent_id
         with_proof = request.with_proof
         context = {"with_reads": request.with_reads, "with_before": request.with_before}
         has_context = any(context.values())
         for event in events:
-            shown = event_of(event, namespace, agent_id, with_proof)
+            decoded = event_of(event, namespace, agent_id, with_proof)
             if has_context:
-                decode.add_context(shown, event, **context)
-            yield shown
+                decode.add_context(decoded, event, **context)
+            yield decoded
 
     def _is_progress(self, served_at: int) -> bool:
         request = self._request
         if self._through or not request.last:
             return request.follow
-        # While the node still searches for "the last N", it names the commit before the range. That
-        # of a range from a time on is not known here.
+        # While the node is still searching for the last N events, it reports the commit before the
+        # range. For a range that starts at a time, that commit is not known here.
         is_found = served_at >= max(request.start.commit_ts, 1)
         return request.follow and is_found and not request.start.time_us
 
@@ -85,10 +80,10 @@ class _ReplayPosition:
 async def events(
     session: Session, request: state.ReplayRequest, progress: bool = False, from_now: bool = False
 ) -> AsyncGenerator[Iterable[Any], None]:
-    """Yields the events of a replay in commit order; `progress`: with a Progress after each batch.
+    """Yield a replay's events in commit order, with a Progress after each batch if requested.
 
-    Raises when no node answers for the client's timeout. Without an end, a replay that is resumed
-    ends at the last commit of that moment.
+    Raises if no node responds within the client's timeout. A resumed replay without an end stops at
+    the commit that is latest when it resumes.
     """
     position = _ReplayPosition(request, progress=progress)
     if request.follow and request.what_is_left:

@@ -15,16 +15,16 @@ from statehouse.models.retention import RetentionPreview, RetentionRule
 
 
 async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> int:
-    """Removes an agent with all its keys; returns the commit_ts."""
+    """Remove an agent with all its keys, and return the commit_ts."""
     tx._mark(agent_id, RemovalChange())
     return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
 
 
 async def rules(session: Session, request: wire.ListRulesRequest) -> list[RetentionRule]:
-    """The rules of a namespace."""
+    """Fetch the retention rules of a namespace."""
     return list(decode.as_read((await reads.ask(session, request)).rules))
 
 
 async def preview_rule(session: Session, request: wire.PreviewRuleRequest) -> RetentionPreview:
-    """What a rule would remove."""
-    return decode.facts_of(RetentionPreview, (await session.collect(request))[-1])
+    """Fetch what a retention rule would remove."""
+    return decode.to_model(RetentionPreview, (await session.collect(request))[-1])

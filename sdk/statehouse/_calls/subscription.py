@@ -17,7 +17,17 @@ from statehouse.models.events import (
 
 
 class SubscriptionReader:
-    """The part of a subscription that both clients share: its cursor, as this reader knows it."""
+    """A subscription's cursor, shared by the synchronous and asyncio clients.
+
+    Attributes:
+        namespace: The subscribed namespace.
+        name: The cursor's name.
+        agent_id: The subscribed agent, or empty for all agents.
+        prefix: The subscribed key prefix.
+        position: All events in scope up to this commit_ts are acknowledged.
+        version: The version of the cursor's record.
+        closed: Whether the subscription is closed.
+    """
 
     _last_move: BaseTransaction | None = None
 
@@ -27,24 +37,22 @@ class SubscriptionReader:
         self.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
         self.prefix = requests.checked_name(prefix, "prefix", empty=True)
         self.position = 0
-        """Everything in scope up to this commit_ts is acknowledged."""
         self.version = 0
-        """The version of the cursor's record."""
         self.closed = False
 
     def _position_for(self, event: ReplayEvent | int) -> int | None:
-        """The position that acknowledges an event; None if it is already acknowledged."""
+        """Return the position that acknowledges an event, or None if it is already acknowledged."""
         self._check_open()
         position = event.commit_ts if isinstance(event, ReplayEvent) else event
         requests.checked_number(position, "the commit_ts to acknowledge")
         return position if position > self.position else None
 
     def _change_to(self, position: int) -> CursorChange:
-        """The mark that moves the cursor to this position."""
+        """Return the system record that moves the cursor to this position."""
         return CursorChange(self.name, position, self.agent_id, self.prefix)
 
     def _set_position(self, position: int, version: int) -> None:
-        """Records that a commit of this reader moved the cursor."""
+        """Record that one of this subscriber's commits moved the cursor."""
         if version > self.version:
             self.position, self.version = position, version
 
@@ -57,7 +65,7 @@ class SubscriptionReader:
         return f"<{type(self).__name__} {self.name!r} of {scope}: through {self.position}>"
 
     async def _start(self, session: Session, start: int | None) -> Self:
-        """Takes over the cursor, or makes it if it does not exist."""
+        """Load the cursor, or create it if it does not exist."""
         if start is not None:
             requests.checked_number(start, "start")
         while True:
@@ -83,7 +91,7 @@ class SubscriptionReader:
             except errors.OutcomeUnknownError as error:
                 if not error.is_final:
                     raise
-                # The next one tells: it is refused if the cursor did move.
+                # The next commit decides: it is rejected if the cursor did move.
         position = self._position_for(event)
         if position is not None:
             await self._move(session, position, self.version)
@@ -97,8 +105,8 @@ class SubscriptionReader:
 
     async def _send(self, session: Session, tx: BaseTransaction) -> None:
         self._last_move = tx
-        what = f"advancing cursor {self.name!r}"
-        await committed(session, tx, what, "acknowledge again to learn the outcome")
+        description = f"advancing cursor {self.name!r}"
+        await committed(session, tx, description, "acknowledge again to learn the outcome")
 
     def _follow(self, session: Session) -> AsyncGenerator[Iterable[Any], None]:
         self._check_open()
@@ -116,7 +124,7 @@ class SubscriptionReader:
 
 
 async def delete_cursor(session: Session, tx: BaseTransaction, name: str) -> int:
-    """Deletes a cursor; returns the commit_ts of the deletion. Raises NotFoundError."""
+    """Delete a cursor and return the deletion's commit_ts, or raise NotFoundError."""
     cursor = await history.cursor(session, tx.namespace, name)
     if not cursor.exists:
         raise errors.NotFoundError(

@@ -1,8 +1,8 @@
-"""Finds the newest states that two agents have in common: the bases of a merge.
+"""Finds merge bases: the newest states that two agents have in common.
 
-A state of an agent contains its own past, its ancestors up to the points of the forks, and what was
-merged into it. Merges are kept as labels of the target: `merged/AGENT` names the commit_ts up to
-which AGENT is contained. A merge of some keys only is kept as `merged-keys/[AGENT, START, END]`.
+A state of an agent *contains* its own past, its ancestors up to the fork points, and whatever was
+merged into it. Merges are recorded as labels on the target: `merged/AGENT` points to the commit_ts
+up to which AGENT is contained. A partial merge is recorded as `merged-keys/[AGENT, START, END]`.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ MERGED_KEYS: Final = "merged-keys/"
 
 
 class KeyRange(NamedTuple):
-    """The keys from `start` up to, but not including, `end`; None: up to the last."""
+    """The half-open key range [start, end). An `end` of None is unbounded."""
 
     start: str = ""
     end: str | None = None
 
     @classmethod
     def of_prefix(cls, prefix: str) -> KeyRange:
-        """The keys that begin with a prefix."""
+        """Return the range of keys with this prefix."""
         stem = prefix.rstrip("\U0010ffff")
         return cls(prefix, stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None)
 
     def covers(self, key: str) -> bool:
-        """Whether the key lies within."""
+        """Return whether the key is in the range."""
         return self.start <= key and (self.end is None or key < self.end)
 
     def overlap(self, other: KeyRange) -> KeyRange | None:
-        """The keys in both; None: there are none."""
+        """Return the intersection, or None if it is empty."""
         start = max(self.start, other.start)
         ends = [end for end in (self.end, other.end) if end is not None]
         end = min(ends, default=None)
@@ -58,7 +58,7 @@ class Part(NamedTuple):
     keys: KeyRange
 
     def includes(self, other: Part) -> bool:
-        """Whether the other one adds nothing to this one."""
+        """Return whether this part subsumes the other."""
         return (
             self.state.agent_id == other.state.agent_id
             and self.state.commit_ts >= other.state.commit_ts
@@ -67,21 +67,21 @@ class Part(NamedTuple):
 
 
 class Ancestry:
-    """All that one state contains."""
+    """Everything that one state contains."""
 
     def __init__(self, state: State, lineage: Lineage, labels: Iterable[Label]) -> None:
-        """labels: those that the agent had at that point."""
+        """`labels` are the agent's labels as of that state."""
         self.merged: dict[str, Part] = {}
-        """The merges among it, by the names of their labels."""
+        """The merged parts, by label name."""
         self.label_versions: dict[str, int] = {}
         for label in labels:
             if part := part_of_label(label):
                 self.merged[label.name] = part
                 self.label_versions[label.name] = label.version
         self.forked_at = lineage.ancestry[0].forked_at if lineage.ancestry else 0
-        """The commit that made the agent, if it is a fork."""
+        """The commit that created the agent, if it is a fork."""
         self.removed_at = lineage.removed_at
-        """The removal before: earlier states are those of another agent of this name."""
+        """The preceding removal. Earlier states belong to a previous generation of the name."""
         point = state.commit_ts
         self.parts = [
             Part(State(agent_id, point if end is None else min(end, point)), ALL_KEYS)
@@ -93,7 +93,7 @@ class Ancestry:
             self._by_agent.setdefault(part.state.agent_id, []).append(part)
 
     def points(self, key: str) -> dict[str, int]:
-        """Up to where each agent is contained, for one key."""
+        """Return the commit_ts up to which each agent is contained, for one key."""
         points: dict[str, int] = {}
         for (agent_id, commit_ts), keys in self.parts:
             if keys.covers(key):
@@ -101,18 +101,18 @@ class Ancestry:
         return points
 
     def point_before(self, agent_id: str, commit_ts: int, key: str) -> int:
-        """The last point before `commit_ts` up to where an agent is contained; 0: there is none."""
+        """Return the last point before `commit_ts` up to which an agent is contained, or 0."""
         parts = self._by_agent.get(agent_id, [])
         points = [part.state.commit_ts for part in parts if part.keys.covers(key)]
         return max([point for point in points if point < commit_ts], default=0)
 
     def contains(self, part: Part) -> bool:
-        """Whether another part adds nothing."""
+        """Return whether the part is already contained."""
         return any(own.includes(part) for own in self._by_agent.get(part.state.agent_id, ()))
 
 
 def part_of_label(label: Label) -> Part | None:
-    """What was merged, as a label keeps it; None for labels of users."""
+    """Parse a merge label, or return None for any other label."""
     if label.name.startswith(MERGED):
         return Part(State(label.name.removeprefix(MERGED), label.commit_ts), ALL_KEYS)
     if not label.name.startswith(MERGED_KEYS):
@@ -120,21 +120,21 @@ def part_of_label(label: Label) -> Part | None:
     try:
         agent_id, start, end = json.loads(label.name.removeprefix(MERGED_KEYS))
     except (ValueError, TypeError, RecursionError):
-        return None  # set by another client
+        return None  # Set by another client.
     if not (isinstance(agent_id, str) and isinstance(start, str) and isinstance(end, str | None)):
         return None
     return Part(State(agent_id, label.commit_ts), KeyRange(start, end))
 
 
 def label_name(part: Part) -> str:
-    """The name of the label that keeps a part."""
+    """Return the name of the label that records a part."""
     if part.keys == ALL_KEYS:
         return MERGED + part.state.agent_id
     return MERGED_KEYS + json.dumps([part.state.agent_id, *part.keys], separators=(",", ":"))
 
 
 def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
-    """Splits a range of keys so that what is contained is the same for all keys of a piece."""
+    """Split a key range into pieces within which all keys have the same ancestry."""
     cuts = {keys.start}
     for ancestry in ancestries:
         for part in ancestry.merged.values():
@@ -144,11 +144,11 @@ def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
 
 
 def common_states(source: Mapping[str, int], target: Mapping[str, int]) -> list[State]:
-    """The states that both contain, the newest first; some may contain others."""
+    """Return the states that both sides contain, newest first. Some may contain others."""
     both = [State(name, min(source[name], target[name])) for name in source if name in target]
     return sorted(both, key=newest_first)
 
 
 def newest_first(state: State) -> tuple[int, str]:
-    """The order of bases."""
+    """The sort key for merge bases."""
     return -state.commit_ts, state.agent_id

@@ -1,4 +1,4 @@
-"""Plans the commits of a merge, and the labels that keep what is merged."""
+"""Plans the commits of a merge, and the labels that record what was merged."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class MergeStep(NamedTuple):
 
     written: tuple[MergedKey, ...]
     labels: tuple[LabelChange, ...]
-    """Set, or (commit_ts 0) deleted."""
+    """The labels to set. A commit_ts of 0 deletes the label."""
 
 
 def merge_steps(
@@ -37,41 +37,41 @@ def merge_steps(
     namespace: str,
     atomic: bool,
 ) -> list[MergeStep]:
-    """Plans the commits that write these keys, in order, and so merge the whole range.
+    """Plan the commits that write these keys in order, and so merge the whole range.
 
-    Each commit labels only the keys up to which it has merged: whoever finds a merge that stopped
-    half way sees how far it came. Raises TooLargeError.
+    Each commit labels only the keys merged so far, so an interrupted merge can be resumed. Raises
+    TooLargeError.
     """
     parts = _new_parts(source, target, keys)
     replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, parts)]
-    room = TRANSACTION_OPERATIONS_MAX - len(parts) - len(replaced)
+    capacity = TRANSACTION_OPERATIONS_MAX - len(parts) - len(replaced)
     if atomic:
-        _check_room(len(written), room)
+        _check_capacity(len(written), capacity)
         chunks = [written]
     else:
-        _check_room(1, room - len(parts))
+        _check_capacity(1, capacity - len(parts))
         # An operation and its precondition each name the namespace, the agent and the key.
         names_bytes = 2 * len((namespace + target.parts[0].state.agent_id).encode())
-        chunks = _chunks(written, room - len(parts), names_bytes + _KEY_OVERHEAD_BYTES)
+        chunks = _chunks(written, capacity - len(parts), names_bytes + _KEY_OVERHEAD_BYTES)
     steps = []
     before: dict[str, Part] = {}
     for chunk, following in zip_longest(chunks, chunks[1:]):
         if following:
             end = _separator(chunk[-1].key, following[0].key)
             after = _within(parts.values(), KeyRange(keys.start, end))
-            gone = [name for name in before if name not in after]
+            obsolete = [name for name in before if name not in after]
         else:
             after = parts
-            gone = [name for name in (*replaced, *before) if name not in after]
+            obsolete = [name for name in (*replaced, *before) if name not in after]
         labels = [LabelChange(name, part.state.commit_ts) for name, part in after.items()]
-        labels += [LabelChange(name, 0) for name in gone]
+        labels += [LabelChange(name, 0) for name in obsolete]
         steps.append(MergeStep(chunk, tuple(labels)))
         before = after
     return steps
 
 
 def _new_parts(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Part]:
-    """What the source contains and the target does not, by the names of the labels to set."""
+    """Return the parts that only the source contains, by the name of the label to set."""
     target_id = target.parts[0].state.agent_id
     parts = _within(source.parts, keys).items()
     return {
@@ -82,15 +82,17 @@ def _new_parts(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, 
 
 
 def _within(parts: Iterable[Part], keys: KeyRange) -> dict[str, Part]:
-    """The parts cut to a range; of two for one label the later."""
-    found: dict[str, Part] = {}
-    for state, its_keys in parts:
-        overlap = its_keys.overlap(keys)
+    """Clip the parts to a range. If two have the same label, keep the later one."""
+    clipped: dict[str, Part] = {}
+    for state, part_keys in parts:
+        overlap = part_keys.overlap(keys)
         if overlap is not None:
             part = Part(state, overlap)
             name = label_name(part)
-            found[name] = max(part, found.get(name, part), key=lambda one: one.state.commit_ts)
-    return found
+            clipped[name] = max(
+                part, clipped.get(name, part), key=lambda candidate: candidate.state.commit_ts
+            )
+    return clipped
 
 
 def _is_replaced(name: str, old: Part, parts: Mapping[str, Part]) -> bool:
@@ -98,14 +100,14 @@ def _is_replaced(name: str, old: Part, parts: Mapping[str, Part]) -> bool:
 
 
 def _chunks(
-    written: tuple[MergedKey, ...], room: int, overhead_bytes: int
+    written: tuple[MergedKey, ...], capacity: int, overhead_bytes: int
 ) -> list[tuple[MergedKey, ...]]:
     chunks: list[tuple[MergedKey, ...]] = []
     start = size_bytes = 0
-    for place, merged in enumerate(written):
-        if place - start == room or size_bytes >= _STEP_BYTES_MAX:
-            chunks.append(written[start:place])
-            start, size_bytes = place, 0
+    for index, merged in enumerate(written):
+        if index - start == capacity or size_bytes >= _STEP_BYTES_MAX:
+            chunks.append(written[start:index])
+            start, size_bytes = index, 0
         size_bytes += overhead_bytes + 2 * len(merged.key.encode())
         if merged.value is not ABSENT:
             size_bytes += len(values.encode(merged.value).data)
@@ -113,24 +115,23 @@ def _chunks(
 
 
 def _separator(last: str, following: str) -> str:
-    """The shortest beginning of the following key that lies above the last one."""
+    """Return the shortest prefix of `following` that sorts after `last`."""
     return next(following[:end] for end in range(1, len(following) + 1) if following[:end] > last)
 
 
-def _check_room(count: int, room: int) -> None:
-    if count <= room:
+def _check_capacity(count: int, capacity: int) -> None:
+    if count <= capacity:
         return
     advice = "merge with atomic=False, or one prefix= at a time"
-    if room < 1:
+    if capacity < 1:
         advice = (
             "too many agents were merged into the source since the last merge: merge an earlier"
             " source_at= first"
         )
     raise TooLargeError(
         f"the merge writes {count} keys, but in addition to its labels a transaction holds at"
-        f" most {room}"
-        f" (transaction_operations_max); {advice}",
+        f" most {capacity} (transaction_operations_max); {advice}",
         "transaction_operations_max",
         TRANSACTION_OPERATIONS_MAX,
-        count + TRANSACTION_OPERATIONS_MAX - room,
+        count + TRANSACTION_OPERATIONS_MAX - capacity,
     )

@@ -23,14 +23,14 @@ WORDS: Final = get_args(Word)
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The keys to write, and the conflicts that nobody has decided."""
+    """The keys to write, and the unresolved conflicts."""
 
     written: tuple[MergedKey, ...]
     conflicts: tuple[MergeConflict, ...]
 
 
 class Choices:
-    """The user's decisions about conflicts."""
+    """The user's conflict resolution strategy, by key prefix."""
 
     def __init__(self, strategy: Strategy | None, resolve: Resolver | None) -> None:
         if strategy is None:
@@ -53,7 +53,7 @@ class Choices:
             )
 
     def of(self, key: str) -> Choice:
-        """Returns the choice for a key."""
+        """Return the choice for a key."""
         return self._by_prefix[max(filter(key.startswith, self._by_prefix), key=len)]
 
 
@@ -65,11 +65,11 @@ class KeyValues(NamedTuple):
     source: Any
     target: Any
     is_erased: bool = False
-    """A base had a value that was erased since: the target has none because it lost it."""
+    """A base's value was erased, so the key is missing from the target without being deleted."""
 
 
 def merge(keys: Iterable[KeyValues], choices: Choices) -> Outcome:
-    """Decides each key: a side counts as unchanged only if it equals all bases."""
+    """Merge each key. A side is unchanged only if it equals every base."""
     written: list[MergedKey] = []
     conflicts: list[MergeConflict] = []
     for key, bases, source, target, is_erased in keys:
@@ -88,20 +88,20 @@ def merge(keys: Iterable[KeyValues], choices: Choices) -> Outcome:
 
 
 def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
-    """Merges two lists: the base without what either side removed, then what both added.
+    """Merge two lists: the base without either side's removals, then both sides' additions.
 
-    What both added alike is added once; equal items are told apart by their number only.
+    An item that both sides added is added once. Equal items are compared as a multiset.
     """
     in_base, in_target, in_source = (Counter(map(_text, side)) for side in (base, target, source))
-    left = {
+    remaining = {
         text: _count(in_base[text], in_target[text], in_source[text])
         for text in in_base | in_target | in_source
     }
     kept: list[Any] = []
 
     def take(item: Any, text: str) -> None:
-        if left[text] > 0:
-            left[text] -= 1
+        if remaining[text] > 0:
+            remaining[text] -= 1
             kept.append(item)
 
     for item in base:
@@ -129,7 +129,7 @@ def _text(item: Any) -> str:
 
 
 def _decide(side: MergeConflict, choice: Choice) -> MergedKey | None:
-    """Decides a conflict; None if the choice does not."""
+    """Resolve a conflict, or return None if the choice does not apply."""
     if callable(choice):
         value = choice(side.key, side.base, side.target, side.source)
         return MergedKey(side.key, value, "resolved")
@@ -138,6 +138,6 @@ def _decide(side: MergeConflict, choice: Choice) -> MergedKey | None:
     if choice == "union":
         base = [] if side.base is ABSENT else side.base
         lists = (base, side.target, side.source)
-        if all(isinstance(one, list) for one in lists):
+        if all(isinstance(value, list) for value in lists):
             return MergedKey(side.key, union(*lists), "union")
     return None

@@ -1,1 +1,1 @@
-"""Chooses nodes, retries calls and numbers commits."""
+"""Node selection, retries and op ids."""

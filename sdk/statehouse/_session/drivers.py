@@ -1,4 +1,4 @@
-"""Runs the SDK's coroutines: in the caller's thread, or on an event loop."""
+"""Runs the SDK's coroutines, either in the caller's thread or on an event loop."""
 
 from __future__ import annotations
 
@@ -6,52 +6,48 @@ import asyncio
 import inspect
 import threading
 import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from statehouse._extras import requires_extra
 from statehouse._session.session import Session
-from statehouse._session.watchdog import Watchdog
+from statehouse._session.watchdog import Renew, Watchdog
 from statehouse._transport import forked_process
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
+from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
+from statehouse.models.leases import HeldLease
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
+Batches = AsyncGenerator[Iterable[Any], None]
 
-    from statehouse._session.watchdog import Renew
-    from statehouse.config import ClientConfig
-    from statehouse.models.leases import HeldLease
-
-    Batches = AsyncGenerator[Iterable[Any], None]
-
-Kind = TypeVar("Kind", bound="BlockingSession | AsyncSession")
+SessionType = TypeVar("Kind", bound="BlockingSession | AsyncSession")
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 
-def open_session(kind: type[Kind], config: ClientConfig) -> Kind:
-    """The session of a new client; only one that wants traces loads OpenTelemetry."""
+def open_session(session_type: type[SessionType], config: ClientConfig) -> SessionType:
+    """Create a client's session. OpenTelemetry is imported only if tracing is enabled."""
     if config.tracing:
         with requires_extra("tracing"):
             from statehouse._session import tracing
-        kind = tracing.traced(kind)
-    return kind(config)
+        session_type = tracing.traced(session_type)
+    return session_type(config)
 
 
 class BlockingSession(Session):
-    """The session of a client for threads."""
+    """The session of the synchronous client."""
 
     def __init__(self, config: ClientConfig) -> None:
         self._channels = Transport(config.credentials)
         self._stops: set[threading.Event] = set()
-        """One for each thread that calls again and again."""
+        """The stop signal of each thread started by `repeat`."""
         super().__init__(config, self._channels)
 
     @staticmethod
     def result_of(result: Result) -> Result:
-        """The result of a user's function."""
+        """Return the result of a user's function unchanged."""
         return result
 
     outcome_of = result_of
@@ -66,14 +62,14 @@ class BlockingSession(Session):
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
         *arguments: *Arguments,
     ) -> Result:
-        """The result of ``call(session, *arguments)``."""
+        """Run `call(session, *arguments)` and return its result."""
         forked_process.check()
         return run_inline(call(self, *arguments))
 
     def iterate(
         self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
     ) -> Generator[Any, None, None]:
-        """The items of the batches that ``call(session, *arguments)`` yields."""
+        """Yield the items of the batches that `call(session, *arguments)` yields."""
         forked_process.check()
         batches = call(self, *arguments)
         try:
@@ -91,16 +87,17 @@ class BlockingSession(Session):
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, float | None]],
         *arguments: *Arguments,
     ) -> Callable[[], object]:
-        """Calls ``call(session, *arguments)`` in a thread, each time after the seconds it returns.
+        """Call `call(session, *arguments)` periodically in a thread, first after `wait_s`.
 
-        Ends when it returns None, the client is closed, or the returned function is called.
+        Each call returns the delay until the next. The thread stops when a call returns None, the
+        client is closed, or the returned function is called.
         """
         stopped = threading.Event()
 
         def work() -> None:
-            rest_s: float | None = wait_s
-            while rest_s is not None and not stopped.wait(rest_s):
-                rest_s = run_inline(call(self, *arguments))
+            delay_s: float | None = wait_s
+            while delay_s is not None and not stopped.wait(delay_s):
+                delay_s = run_inline(call(self, *arguments))
             self._stops.discard(stopped)
 
         self._stops.add(stopped)
@@ -108,18 +105,18 @@ class BlockingSession(Session):
         return stopped.set
 
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
-        """Does nothing: threads renew this client's leases, whatever the caller does."""
+        """Do nothing: this client's leases are always renewed by threads."""
         return nullcontext()
 
     def close(self) -> None:
-        """Closes the channels; calls under way fail."""
+        """Close the channels. Calls in flight fail."""
         for stopped in self._stops.copy():
             stopped.set()
         self._channels.close()
 
 
 def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
-    """Runs a coroutine to its end; over a blocking transport it never suspends."""
+    """Run a coroutine to completion. With a blocking transport it never suspends."""
     try:
         work.send(None)
     except StopIteration as end:
@@ -129,7 +126,7 @@ def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
 
 
 class AsyncSession(Session):
-    """The session of a client for asyncio; belongs to one event loop."""
+    """The session of the asyncio client. It is bound to one event loop."""
 
     def __init__(self, config: ClientConfig) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -141,7 +138,7 @@ class AsyncSession(Session):
 
     @staticmethod
     def result_of(running: Awaitable[Result]) -> Awaitable[Result]:
-        """The result of a user's function, to be awaited."""
+        """Check that a user's function returned an awaitable, and return that."""
         if not inspect.isawaitable(running):
             raise InvalidRequestError("transact awaits fn(tx): define fn with async def")
         return running
@@ -153,7 +150,7 @@ class AsyncSession(Session):
 
     @staticmethod
     async def outcome_of(result: Awaitable[Result] | Result) -> Result:
-        """The result of a user's function, which may have been a plain one."""
+        """Return the result of a user's function, awaiting it if necessary."""
         return await result if inspect.isawaitable(result) else result
 
     def run(
@@ -161,14 +158,14 @@ class AsyncSession(Session):
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
         *arguments: *Arguments,
     ) -> Coroutine[Any, Any, Result]:
-        """The coroutine ``call(session, *arguments)``."""
+        """Return the coroutine `call(session, *arguments)`."""
         self._check_loop()
         return call(self, *arguments)
 
     def iterate(
         self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
     ) -> AsyncGenerator[Any, None]:
-        """The items of the batches that ``call(session, *arguments)`` yields."""
+        """Yield the items of the batches that `call(session, *arguments)` yields."""
         self._check_loop()
         return _items(call(self, *arguments))
 
@@ -178,16 +175,13 @@ class AsyncSession(Session):
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, float | None]],
         *arguments: *Arguments,
     ) -> Callable[[], object]:
-        """Calls ``call(session, *arguments)`` in a task, each time after the seconds it returns.
-
-        Ends when it returns None, the client is closed, or the returned function is called.
-        """
+        """Like `BlockingSession.repeat`, but in an asyncio task."""
 
         async def work() -> None:
-            rest_s: float | None = wait_s
-            while rest_s is not None:
-                await asyncio.sleep(rest_s)
-                rest_s = await call(self, *arguments)
+            delay_s: float | None = wait_s
+            while delay_s is not None:
+                await asyncio.sleep(delay_s)
+                delay_s = await call(self, *arguments)
 
         task = asyncio.get_running_loop().create_task(work())
         self._repeating.add(task)
@@ -195,7 +189,7 @@ class AsyncSession(Session):
         return task.cancel
 
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
-        """Renews the leases during a block, even if that blocks the event loop."""
+        """Renew the leases during a `with` block, even if it blocks the event loop."""
         self._watchdog = self._watchdog or Watchdog(self._blocking_session)
         return self._watchdog.watch(renew, *leases)
 
@@ -205,7 +199,7 @@ class AsyncSession(Session):
         return session
 
     async def close(self) -> None:
-        """Closes the channels; calls under way fail."""
+        """Close the channels. Calls in flight fail."""
         for task in list(self._repeating):
             task.cancel()
         await self._channels.close()

@@ -1,28 +1,26 @@
-"""Chooses the node to call next. Pure."""
+"""Chooses the next node to call. Performs no I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
+from typing import Final
 
 AVOID_FIRST_S: Final = 0.1
-"""How long a node is avoided after its first failure; twice as long after each further one."""
+"""How long a node is avoided after its first failure. Doubles with each further failure."""
 AVOID_MAX_S: Final = 2.0
 AVOID_AFTER_TIMEOUT_S: Final = 1.0
-"""The least after a time-out. Followers notice a dead leader later than clients do and still
-name it in their hints."""
+"""The minimum after a timeout. Followers detect a dead leader later than clients do, and keep
+redirecting to it until then.
+"""
 
 
 @dataclass(slots=True)
 class _Node:
     last_turn: int = 0
     failures: int = 0
-    back_at_s: float = 0.0
-    """Until then it is avoided."""
+    avoid_until_s: float = 0.0
+    """The node is avoided until this time."""
 
 
 class Endpoints:
@@ -32,12 +30,13 @@ class Endpoints:
         self.configured = tuple(dict.fromkeys(addresses))
         self._nodes = {address: _Node() for address in self.configured}
         self.proven_leader = ""
-        """The leader that answered last, while nothing speaks against it; may be read without the
-        lock. Nearly every call goes there without `choose`."""
+        """The leader that responded last, until a failure casts doubt on it. It may be read without
+        the lock, so most calls skip `choose`.
+        """
         self._leader = ""
         self._leader_term = 0
         self._reader = ""
-        """The node that answers stale reads. Staying with it keeps them from going back in time."""
+        """The node that serves stale reads. Staying with one node keeps them monotonic."""
         self._turn = 0
         self.contacted = False
         """Whether any node was ever reached."""
@@ -49,36 +48,36 @@ class Endpoints:
 
     @property
     def leader(self) -> str:
-        """The address of the presumed leader; empty: unknown."""
+        """The address of the presumed leader, or empty if it is unknown."""
         return self._leader
 
     def choose(self, now_s: float, *, leader: bool = True) -> tuple[str, float]:
-        """The next node to call, and how many seconds to wait before.
+        """Return the next node to call and the seconds to wait first.
 
-        leader False: any will do, preferably the same as before.
+        If `leader` is false, any node is acceptable, and the previous one is preferred.
         """
         self._turn += 1
         address = self._leader if leader else self._reader
         preferred = self._nodes.get(address)
-        if preferred is not None and preferred.back_at_s <= now_s:
+        if preferred is not None and preferred.avoid_until_s <= now_s:
             preferred.last_turn = self._turn
             return address, 0.0
         address, node = min(
             self._nodes.items(),
-            key=lambda item: (max(item[1].back_at_s - now_s, 0.0), item[1].last_turn),
+            key=lambda item: (max(item[1].avoid_until_s - now_s, 0.0), item[1].last_turn),
         )
         node.last_turn = self._turn
         if not leader:
             self._reader = address
-        return address, max(node.back_at_s - now_s, 0.0)
+        return address, max(node.avoid_until_s - now_s, 0.0)
 
     def succeeded(self, address: str, *, as_leader: bool) -> None:
-        """Records an answer; `as_leader`: only a leader can have given it."""
+        """Record a response. `as_leader` means that only a leader could have sent it."""
         self.contacted = True
         node = self._nodes.get(address)
         if node is not None:
             node.failures = 0
-            node.back_at_s = 0.0
+            node.avoid_until_s = 0.0
         if as_leader:
             if address != self._leader:
                 # Its term is unknown, so any hint may replace it.
@@ -86,25 +85,25 @@ class Endpoints:
             self.proven_leader = address if node is not None else ""
 
     def failed(self, address: str, now_s: float, *, timed_out: bool = False) -> None:
-        """Records a broken connection or a time-out, and avoids the node for a while."""
+        """Record a broken connection or a timeout, and avoid the node for a while."""
         self._distrust(address)
         node = self._nodes.get(address)
         # When a connection breaks, all its calls fail at once: that counts as one failure.
-        if node is not None and node.back_at_s <= now_s:
-            others = len(self._nodes) > 1
-            least_s = AVOID_AFTER_TIMEOUT_S if timed_out and others else AVOID_FIRST_S
-            avoid_s = max(least_s, AVOID_FIRST_S * 2 ** min(node.failures, 10))
+        if node is not None and node.avoid_until_s <= now_s:
+            has_alternatives = len(self._nodes) > 1
+            minimum_s = AVOID_AFTER_TIMEOUT_S if timed_out and has_alternatives else AVOID_FIRST_S
+            avoid_s = max(minimum_s, AVOID_FIRST_S * 2 ** min(node.failures, 10))
             node.failures += 1
-            node.back_at_s = now_s + min(avoid_s, AVOID_MAX_S)
+            node.avoid_until_s = now_s + min(avoid_s, AVOID_MAX_S)
 
     def overloaded(self, address: str) -> None:
-        """Records a refusal for want of room: a leader still leads, other reads go elsewhere."""
+        """Record an overload rejection. The leader is kept, but stale reads move to another node."""
         self.succeeded(address, as_leader=False)
         if address == self._reader:
             self._reader = ""
 
     def redirected(self, address: str, leader_address: str, leader_term: int) -> None:
-        """Records a refusal by a follower; an empty `leader_address`: it knows no leader."""
+        """Record a follower's redirect. `leader_address` is empty if it knows no leader."""
         self.succeeded(address, as_leader=False)
         self._distrust(address)
         if not leader_address or leader_address == address or leader_term < self._leader_term:
@@ -115,13 +114,13 @@ class Endpoints:
         self._nodes.setdefault(leader_address, _Node())
 
     def expect_leader(self, address: str) -> None:
-        """Has the next call for the leader go there, unless a leader is known."""
+        """Presume that this node is the leader, unless one is already known."""
         if address and not self._leader:
             self._leader = address
             self._nodes.setdefault(address, _Node())
 
     def set_members(self, addresses: Iterable[str]) -> None:
-        """Replaces the learned nodes by the cluster's present members."""
+        """Replace the discovered nodes with the cluster's current members."""
         known = [address for address in (*self.configured, *addresses) if address]
         self._nodes = {address: self._nodes.get(address) or _Node() for address in known}
         if self.proven_leader not in self._nodes:
@@ -131,7 +130,7 @@ class Endpoints:
         if address == self.proven_leader:
             self.proven_leader = ""
             if (node := self._nodes.get(address)) is not None:
-                # It was called without `choose`: others are next.
+                # The node was called without `choose`, so move it to the end of the rotation.
                 self._turn += 1
                 node.last_turn = self._turn
         if address == self._leader:

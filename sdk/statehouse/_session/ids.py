@@ -1,4 +1,4 @@
-"""Numbers a client's commits, so that the cluster executes each one once."""
+"""Op ids: the idempotency keys that let the cluster execute each commit at most once."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ CLIENT_ID_BYTES: Final = 16
 
 
 class Identity:
-    """One client id and its sequence numbers; `OpIds` locks it.
+    """A client id and its sequence numbers, protected by the lock of `OpIds`.
 
-    born_at: a commit_ts that the cluster had reached when the identity was made.
+    `born_at` is a commit_ts that the cluster had reached when the identity was created.
     """
 
     def __init__(self, born_at: int) -> None:
         self.client_id = secrets.token_bytes(CLIENT_ID_BYTES)
         self.born_at = born_at
         self.acknowledged_through = 0
-        """The outcomes up to this sequence number are known: the cluster may forget them."""
+        """All outcomes up to this sequence number are known, so the cluster may drop their
+        receipts.
+        """
         self._last = 0
         self._closed: set[int] = set()
 
@@ -49,7 +51,7 @@ class Op(NamedTuple):
 
 
 class OpIds:
-    """Hands out op ids; thread-safe."""
+    """Allocates op ids. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -59,17 +61,17 @@ class OpIds:
 
     @property
     def has_expired(self) -> bool:
-        """Whether the cluster ever forgot an identity of this client."""
+        """Whether the cluster has ever expired one of this client's identities."""
         return self._expired
 
     def begin(self, born_at: int) -> None:
-        """Makes an identity, unless another thread already has."""
+        """Create an identity, unless another thread already has."""
         with self._lock:
             if self._identity is None:
                 self._identity = Identity(born_at)
 
     def open(self) -> Op | None:
-        """A new op id; None when there is no identity: call `begin` first."""
+        """Return a new op id, or None if `begin` must be called first."""
         with self._lock:
             self._apply_closed()
             if self._identity is None:
@@ -77,21 +79,21 @@ class OpIds:
             return Op(self._identity, self._identity.open())
 
     def acknowledged_through(self, op: Op) -> int:
-        """The last sequence number the cluster may forget when it gets this op; always lower."""
+        """Return the sequence number to acknowledge with this op. It is always below the op's."""
         if self._just_closed:
             with self._lock:
                 self._apply_closed()
         return op.identity.acknowledged_through
 
     def close(self, op: Op) -> None:
-        """The cluster may forget the outcome of this op.
+        """Allow the cluster to drop this op's receipt.
 
-        Takes no lock: finalizers call it, and may run while the lock is held.
+        Lock-free, because finalizers call it and may run while the lock is held.
         """
         self._just_closed.append(op)
 
     def renew(self, expired: Identity) -> None:
-        """The cluster has forgotten this identity: the next `open` needs a new one."""
+        """Discard an identity that the cluster has expired, so that a new one is created."""
         with self._lock:
             self._expired = True
             if self._identity is expired:

@@ -1,39 +1,36 @@
-"""Decides when a failed call is tried again. Pure."""
+"""The retry policy. Performs no I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from statehouse import errors
-from statehouse._transport.failure import Certainty
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse._transport.failure import FailedAttempt
-
+from statehouse._transport.failure import Certainty, FailedAttempt
 
 ATTEMPT_TIMEOUT_S: Final = 1.5
-"""Time for one attempt of a repeatable call; doubles after each time-out."""
+"""The timeout of one attempt of a retryable call. Doubles after each timeout."""
 
 ATTEMPT_TIMEOUT_MAX_S: Final = 12.0
 BACKOFF_FIRST_S: Final = 0.025
 BACKOFF_MAX_S: Final = 0.5
 LAST_ATTEMPT_S: Final = 0.1
-"""Minimum time for another attempt at a commit that surely had no effect so far. A shorter attempt
-would most likely time out and turn a known outcome into an unknown one."""
+"""The minimum time for another attempt at a commit that is known to have had no effect. A shorter
+attempt would probably time out and turn a known outcome into an unknown one.
+"""
 
 FIRST_CONTACT_S: Final = 5.0
-"""When a client that never reached any node gives up: its address is likely wrong. Not sooner, as a
-single node that restarts refuses connections for seconds."""
+"""How long a client that has never reached a node keeps trying; its address is probably wrong. A
+shorter time would fail while a single node restarts.
+"""
 
 SILENT_S: Final = 0.5
-"""A call that waits for longer is logged, with the reason."""
+"""A call that waits longer than this is logged, with the reason."""
 
 
 class Rule(Enum):
-    """Whether a call may be repeated when a failed attempt may have had its effect."""
+    """Whether a call may be retried after an attempt that may have taken effect."""
 
     READ = "has no side effects, so it can be retried"
     OP_ID = "carries an op id (idempotency key), so the cluster executes it at most once"
@@ -56,24 +53,24 @@ RULES: Final[dict[str, Rule]] = {
     "Exchange": Rule.NEVER,
     # Progress of a second attempt would be mistaken for the first's.
     "AddMember": Rule.NEVER,
-    # A repetition would report the success as a refusal.
+    # A retry would report a successful removal as a rejection.
     "RemoveMember": Rule.NEVER,
-    # A repetition could move leadership a second time.
+    # A retry could transfer leadership a second time.
     "TransferLeadership": Rule.NEVER,
 }
 
 
 class RetryState:
-    """The attempts of one call: the time for each, whether another follows, the final error."""
+    """Tracks one call's attempts: their timeouts, whether to retry, and the final error."""
 
-    # Class attributes, so that a call that succeeds at once does not pay for them.
+    # Class-level defaults, so that a call that succeeds immediately does not initialize them.
     _attempt_timeout_s = ATTEMPT_TIMEOUT_S
     _backoff_s = BACKOFF_FIRST_S
     _immediate_retries = 1
     _failures = 0
     _cut_short = False
     _last_error: errors.StatehouseError | None = None
-    _is_elsewhere = False
+    _cluster_replaced = False
     _is_logged = False
 
     def __init__(
@@ -91,28 +88,28 @@ class RetryState:
         self._random = random
         self._contacted = contacted
         self.uncertain = uncertain
-        """Whether an earlier attempt may have had its effect."""
+        """Whether an earlier attempt may have taken effect."""
 
     def time_left_s(self, now_s: float) -> float:
-        """Time until the deadline of the whole call; always positive."""
+        """Return the time until the call's deadline. Always positive."""
         return max(self._deadline_s - now_s, 0.001)
 
     def timeout_s(self, now_s: float) -> float:
-        """Time for the next attempt; always positive."""
+        """Return the timeout for the next attempt. Always positive."""
         remaining_s = self._deadline_s - now_s
         if self._rule is not _NEVER:
             if remaining_s >= self._attempt_timeout_s:
                 return self._attempt_timeout_s
-            # Later attempts will be cut short, too: less time is left, and each wants more.
+            # Later attempts are cut short too, because less time remains and their timeouts grow.
             self._cut_short = True
         return max(remaining_s, 0.001)
 
     def patience_s(self, now_s: float) -> float:
-        """Time until the call gives up; shorter for a client that never reached a node."""
+        """Return the time until the call gives up, which is sooner if no node was ever reached."""
         return max(self._give_up_at_s() - now_s, 0.0)
 
     def next_delay_s(self, failure: FailedAttempt, now_s: float) -> float:
-        """Seconds to wait before the next attempt; raises the final error if there is none."""
+        """Return the delay before the next attempt, or raise the final error."""
         self._failures += 1
         self._contacted = self._contacted or failure.reached
         if failure.certainty is Certainty.NONE:
@@ -126,21 +123,21 @@ class RetryState:
         delay_s = self._delay_s()
         if isinstance(failure.error, errors.OverloadedError):
             delay_s = max(delay_s, failure.error.retry_after_s)
-        is_sure = self._rule is Rule.OP_ID and not self.uncertain
-        least_s = LAST_ATTEMPT_S if is_sure else 0.0
-        if now_s + delay_s + least_s >= self._give_up_at_s():
-            # The time-out of a last attempt that was cut short explains nothing, nor do the lost
-            # nodes of a cluster that was made anew.
-            is_empty = (failure.timed_out and self._cut_short) or self._is_elsewhere
-            error = (self._last_error if is_empty else None) or failure.error
+        had_no_effect = self._rule is Rule.OP_ID and not self.uncertain
+        minimum_s = LAST_ATTEMPT_S if had_no_effect else 0.0
+        if now_s + delay_s + minimum_s >= self._give_up_at_s():
+            # Report the previous error if this one is uninformative: the timeout of a shortened
+            # last attempt, or a lost node of a cluster that was replaced.
+            is_uninformative = (failure.timed_out and self._cut_short) or self._cluster_replaced
+            error = (self._last_error if is_uninformative else None) or failure.error
             raise self._final_error(failure, self._with_count(error, now_s)) from None
-        if not (failure.timed_out or self._is_elsewhere):
+        if not (failure.timed_out or self._cluster_replaced):
             self._last_error = failure.error
-            self._is_elsewhere = isinstance(failure.error, errors.HistoryReplacedError)
+            self._cluster_replaced = isinstance(failure.error, errors.HistoryReplacedError)
         return delay_s
 
     def is_to_be_logged(self, now_s: float) -> bool:
-        """Whether the call has waited for long; True only once."""
+        """Return True the first time that the call has waited long enough to be logged."""
         if self._is_logged or now_s - self._started_s < SILENT_S:
             return False
         self._is_logged = True
@@ -155,7 +152,7 @@ class RetryState:
         return min(self._deadline_s, self._started_s + FIRST_CONTACT_S)
 
     def _delay_s(self) -> float:
-        # Most often the next node, or the one in the hint, answers: try it without delay.
+        # Usually the next node or the hinted leader responds, so retry once without delay.
         if self._immediate_retries > 0:
             self._immediate_retries -= 1
             return 0.0
@@ -166,9 +163,9 @@ class RetryState:
     def _with_count(self, error: errors.StatehouseError, now_s: float) -> errors.StatehouseError:
         if not isinstance(error, errors.UnavailableError):
             return error
-        took_s = now_s - self._started_s
+        elapsed_s = now_s - self._started_s
         attempts = "1 attempt" if self._failures == 1 else f"{self._failures} attempts"
-        text = f"gave up after {took_s:.1f} s and {attempts}; last: {error}"
+        text = f"gave up after {elapsed_s:.1f} s and {attempts}; last: {error}"
         if isinstance(error, errors.OverloadedError):
             return errors.OverloadedError(text, error.quota, error.maximum, error.retry_after_s)
         return type(error)(text)
@@ -177,25 +174,25 @@ class RetryState:
         self, failure: FailedAttempt, error: errors.StatehouseError
     ) -> errors.StatehouseError:
         if self._rule is Rule.OP_ID:
-            return self._commit_error(error, is_forgotten=failure.needs_new_op_id)
+            return self._commit_error(error, receipt_expired=failure.needs_new_op_id)
         if self._may_have_been_done(failure):
             advice = "it may or may not have taken effect: check the cluster status"
             return errors.DeadlineExceededError(f"{error}; {advice}")
         return error
 
     def _commit_error(
-        self, error: errors.StatehouseError, *, is_forgotten: bool
+        self, error: errors.StatehouseError, *, receipt_expired: bool
     ) -> errors.StatehouseError:
         if self.uncertain:
             advice = (
                 "the cluster no longer has its receipt: read the keys that it would have"
                 " written, and start a new transaction only if the writes are missing"
-                if is_forgotten
+                if receipt_expired
                 else "call commit() again on the same transaction (this error's `transaction`)"
                 " to learn the outcome without writing twice"
             )
             text = f"the transaction may or may not be committed; {advice} ({error})"
-            return errors.OutcomeUnknownError(text, error, is_forgotten)
+            return errors.OutcomeUnknownError(text, error, receipt_expired)
         if isinstance(error, errors.TransactionError):
             return error
         return errors.TransactionAbortedError(f"nothing was committed: {error}", error)
@@ -207,7 +204,7 @@ CONFLICT_PAUSE_MAX_S: Final = 0.5
 
 
 class ConflictRetry:
-    """Limits how often, and until when, a transaction is run again after a conflict."""
+    """Limits how often, and for how long, a transaction is retried after a conflict."""
 
     def __init__(self, attempts: int, deadline_s: float) -> None:
         if attempts < 1:
@@ -217,7 +214,7 @@ class ConflictRetry:
         self._pause_s = CONFLICT_PAUSE_FIRST_S
 
     def pause_s(self, now_s: float, jitter: float) -> float | None:
-        """Seconds to wait before the next run; None: there is none."""
+        """Return the delay before the next attempt, or None to give up."""
         self._attempts_left -= 1
         wait_s = self._pause_s * jitter
         if self._attempts_left == 0 or now_s + wait_s >= self._deadline_s:

@@ -1,4 +1,4 @@
-"""Sends each call to the right node, and repeats it where that is safe."""
+"""Routes each call to the right node and retries it when that is safe."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import logging
 import random
 import threading
 import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from statehouse_proto.services import (
     ACCESS_SERVICE,
@@ -23,26 +24,19 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
 from statehouse._session.retry import RULES, RetryState, Rule
-from statehouse._session.streams import resume_stream
 from statehouse._transport import status_codes
-from statehouse._transport.channel import CallSpec
+from statehouse._transport.channel import CallSpec, ChannelPool
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
+from statehouse.config import ClientConfig
 from statehouse.errors import MixedClustersError, OverloadedError, StatehouseError
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-
-    from statehouse._session.streams import StreamPosition
-    from statehouse._transport.channel import ChannelPool
-    from statehouse.config import ClientConfig
-
-    Attempt = Callable[[str, CallSpec, Any, float], Awaitable[Any]]
+Attempt = Callable[[str, CallSpec, Any, float], Awaitable[Any]]
 
 _log = logging.getLogger("statehouse")
 
 SERVICES: Final = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE)
-METHODS: Final = {name: one for service in SERVICES for name, one in methods(service).items()}
+METHODS: Final = {name: method for service in SERVICES for name, method in methods(service).items()}
 
 _SPECS: Final = {
     name: CallSpec(METHODS[name], probe=rule is Rule.NEVER, exchange_field=FIELDS.get(name))
@@ -50,19 +44,36 @@ _SPECS: Final = {
 }
 
 MEMBERS_AGE_S_MAX: Final = 5.0
-"""How often the list of members is refreshed: all of them may be replaced while a client lives."""
+"""How often the member list is refreshed. All members may be replaced during a client's life."""
 
 MEMBERS_AGE_IN_DOUBT_S_MAX: Final = 1.0
-"""The same, after a node failed or the leader changed."""
+"""The refresh interval after a node failure or a leader change."""
 
 MEMBERS_TIMEOUT_S: Final = 0.5
 
 
+STREAM_S_MAX: Final = 20.0
+"""A stream is reopened after this long, on another node if this one has sent nothing.
+
+gRPC's keepalive detects a node that is gone, but not one that has stopped responding.
+"""
+
+
+class StreamPosition(Protocol):
+    """Tracks how far a stream has been read, so that it can be resumed."""
+
+    def next_request(self) -> Any | None:
+        """Return the request for the remaining items, or None if there are none."""
+
+    def new_items(self, response: Any) -> Iterable[Any] | None:
+        """Return a message's undelivered items, and advance past them."""
+
+
 class Session:
-    """One client's knowledge of the cluster, and its op ids; thread-safe."""
+    """One client's view of the cluster, and its op ids. Thread-safe."""
 
     repeat: Callable[..., object]
-    """Makes calls in the background; threads and event loops have a way of their own."""
+    """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
 
     def __init__(self, config: ClientConfig, transport: ChannelPool[Any]) -> None:
         self._transport = transport
@@ -75,24 +86,24 @@ class Session:
         """The highest commit_ts of any stale read."""
         self._members_learned_s = time.monotonic()
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
-        # Not even the clients of a forked pool may back off in step.
+        # SystemRandom, so that the clients of a forked pool do not back off in lockstep.
         self._random: random.Random = random.SystemRandom()
 
     @property
     def cluster_id(self) -> str:
-        """The cluster that this client belongs to; empty before a node has told."""
+        """The id of this client's cluster, or empty until a node has responded."""
         return self._transport.cluster_id
 
     def deadline_s(self) -> float:
-        """The monotonic time by which a call that starts now must end."""
+        """Return the monotonic deadline for a call that starts now."""
         return time.monotonic() + self.timeout_s
 
     def jitter(self) -> float:
-        """A random factor from 0.5 to 1, so that waiting clients do not return in step."""
+        """Return a random factor from 0.5 to 1 that desynchronizes waiting clients."""
         return self._random.uniform(0.5, 1.0)
 
     def retry_state(self, name: str, *, uncertain: bool = False) -> RetryState:
-        """The retry state of a call of that method that starts now."""
+        """Return the retry state for a call to the named method that starts now."""
         started_s = time.monotonic()
         return RetryState(
             RULES[name],
@@ -114,15 +125,15 @@ class Session:
         retry: RetryState | None = None,
         attempt: Attempt | None = None,
     ) -> Any:
-        """The response to a unary call, after as many attempts as its rule and time allow.
+        """Make a unary call, retrying as its rule and the timeout allow.
 
-        attempt: makes one in another way. Raises FailedAttempt only when the op id of a commit has
-        expired: then the request must change.
+        `attempt` replaces the function that makes a single attempt. FailedAttempt escapes only if a
+        commit needs a new op id, because the request must then change.
         """
         retry = retry or self.retry_state(name)
         attempt = attempt or self._transport.call
         if stale:
-            request = self._asking_for_seen(request)
+            request = self._with_minimum_ts(request)
         while True:
             address = "" if stale else self._endpoints.proven_leader
             if not address:
@@ -145,7 +156,7 @@ class Session:
             return response
 
     async def collect(self, request: Any) -> list[Any]:
-        """All messages of a finite stream, from one attempt: they speak for one commit_ts."""
+        """Return all messages of a finite stream from one attempt, so they share one commit_ts."""
         name = method_of(request)
         retry = self.retry_state(name)
 
@@ -159,56 +170,96 @@ class Session:
         return messages
 
     async def call_node(self, name: str, address: str, request: Any, timeout_s: float) -> Any:
-        """One attempt of a unary call at this node only; raises its error."""
+        """Make one attempt at the given node, and raise its public error on failure."""
         try:
             return await self.call(name, request, address, timeout_s)
         except FailedAttempt as failure:
             raise failure.error from None
 
     def call(self, name: str, request: Any, address: str, timeout_s: float) -> Awaitable[Any]:
-        """One attempt of a unary call at this node: its response, or FailedAttempt."""
+        """Make one attempt at the given node, and raise FailedAttempt on failure."""
         return self._transport.call(address, _SPECS[name], request, timeout_s)
 
     def stream(
         self, name: str, address: str, request: Any, timeout_s: float | None = None
     ) -> AsyncGenerator[Any, None]:
-        """The messages of one attempt of a streamed call; it fails after `timeout_s`."""
+        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
         stale = is_stale(request)
         if stale:
-            request = self._asking_for_seen(request)
+            request = self._with_minimum_ts(request)
         messages = self._transport.stream(address, _SPECS[name], request, timeout_s)
-        return self._noted(messages) if stale else messages
+        return self._track_seen(messages) if stale else messages
 
     def resume(
         self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
     ) -> AsyncGenerator[Iterable[Any], None]:
-        """Yields the new items of each message of a long stream, to its end; `follow`: it has none.
+        """Yield the new items of each message of a long stream, resuming it after failures.
 
-        Raises when no node answers within the client's timeout.
+        With `follow`, the stream never ends. Raises if no node responds within the client's
+        timeout.
         """
-        return resume_stream(self, name, position, stale=stale, follow=follow)
+        return self._resume_stream(name, position, self.stream, stale=stale, follow=follow)
+
+    async def _resume_stream(
+        self,
+        name: str,
+        position: StreamPosition,
+        attempt: Callable[..., AsyncGenerator[Any, None]],
+        *,
+        stale: bool,
+        follow: bool = False,
+    ) -> AsyncGenerator[Iterable[Any], None]:
+        """Implement `resume`. `attempt` opens one stream, like `stream`."""
+        retry = self.retry_state(name)
+        while (request := position.next_request()) is not None:
+            address = await self.choose_node(retry, leader=not stale)
+            timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
+            responded = False
+            try:
+                async with aclosing(attempt(name, address, request, timeout_s)) as responses:
+                    async for response in responses:
+                        if not responded:
+                            self.note_success(address, as_leader=not stale)
+                            responded = True
+                        await self.refresh_members(address)
+                        items = position.new_items(response)
+                        if items is not None:
+                            yield items
+                if not follow:
+                    return
+                # The node is stopping, and may restart as part of another cluster.
+                self.doubt(address)
+                raise status_codes.stream_ended(address)
+            except FailedAttempt as failure:
+                if responded:
+                    # The stream worked until now, so the client's timeout restarts.
+                    retry = self.retry_state(name)
+                    if failure.timed_out:
+                        continue
+                self.note_failure(address, failure)
+                await self.pause_or_raise(retry, failure)
 
     def sleep(self, wait_s: float) -> Awaitable[None]:
         return self._transport.sleep(wait_s)
 
     async def pause_or_raise(self, retry: RetryState, failure: FailedAttempt) -> None:
-        """Waits before the next attempt, or raises the final error."""
+        """Back off before the next attempt, or raise the final error."""
         now_s = time.monotonic()
         delay_s = retry.next_delay_s(failure, now_s)
         if retry.is_to_be_logged(now_s):
             _log.info("retrying: %s", failure.error)
         await self.sleep(delay_s)
 
-    def _asking_for_seen(self, request: Any) -> Any:
-        """A stale request, encoded or not, that asks for no earlier state than those before it."""
+    def _with_minimum_ts(self, request: Any) -> Any:
+        """Make a stale read monotonic: require a state at least as new as earlier reads saw."""
         if isinstance(request, bytes):
-            # Encoded fields may be appended; only gets come encoded.
+            # Protobuf merges appended fields. Only Get requests arrive already encoded.
             return request + state.GetRequest(at_least=self._seen_ts).SerializeToString()
         if hasattr(request, "at_least"):
             request.at_least = self._seen_ts
         return request
 
-    async def _noted(self, messages: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    async def _track_seen(self, messages: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
         async with aclosing(messages):
             async for message in messages:
                 self._note_seen(message)
@@ -224,7 +275,7 @@ class Session:
     # -- Nodes
 
     async def choose_node(self, retry: RetryState, *, leader: bool) -> str:
-        """The address to call now; waits, within the time left, while all nodes are backed off."""
+        """Return the address to call, waiting within the deadline if all nodes are in backoff."""
         now_s = time.monotonic()
         with self._lock:
             address, wait_s = self._endpoints.choose(now_s, leader=leader)
@@ -233,14 +284,14 @@ class Session:
         return address
 
     def note_success(self, address: str, *, as_leader: bool) -> None:
-        """Records that the node answered; `as_leader`: only a leader can have given the answer."""
+        """Record a response. `as_leader` means that only a leader could have sent it."""
         if as_leader:
             self._transport.is_bound = True
         with self._lock:
             self._endpoints.succeeded(address, as_leader=as_leader)
 
     def note_failure(self, address: str, failure: FailedAttempt) -> None:
-        """Records a broken connection, a time-out or a refusal, which may name the leader."""
+        """Record a broken connection, a timeout, or a rejection that may name the leader."""
         with self._lock:
             if failure.broken or failure.retry:
                 self._members_expire_s = self._members_learned_s + MEMBERS_AGE_IN_DOUBT_S_MAX
@@ -255,29 +306,28 @@ class Session:
                 self._endpoints.succeeded(address, as_leader=False)
 
     def doubt(self, address: str) -> None:
-        """Has the next call ask first which cluster is there: the node ended a stream, so it may
-        have been replaced."""
+        """Make the next call check the node's cluster id, because it may have been replaced."""
         self._transport.doubt(address)
 
     def addresses(self) -> tuple[str, ...]:
-        """All known nodes."""
+        """Return the addresses of all known nodes."""
         with self._lock:
             return self._endpoints.addresses
 
     def learn_members(self, addresses: list[str]) -> None:
-        """Takes over the members' client addresses, as a node reports them."""
+        """Adopt the members' client addresses, as reported by a node."""
         with self._lock:
             self._endpoints.set_members(addresses)
 
     async def status(self) -> cluster.StatusResponse:
-        """What a node knows of the cluster; learns the members and the leader from it."""
+        """Fetch any node's status, and learn the members and the leader from it."""
 
         async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
             status: cluster.StatusResponse = await self._transport.call(address, *call)
-            leads = status.role == cluster.ROLE_LEADER
+            is_leader = status.role == cluster.ROLE_LEADER
             self.learn_members([member.client_address for member in status.members])
             with self._lock:
-                self._endpoints.expect_leader(address if leads else status.leader_address)
+                self._endpoints.expect_leader(address if is_leader else status.leader_address)
             return status
 
         status: cluster.StatusResponse = await self.unary(
@@ -286,10 +336,10 @@ class Session:
         return status
 
     async def epoch(self) -> int:
-        """The cluster's epoch, the first number of its fencing tokens.
+        """Return the cluster's epoch, the first component of its fencing tokens.
 
-        Only the leader's response counts, and it binds this client to that cluster. Another node
-        may have no state yet, or be left over from the cluster before a restore.
+        Only the leader's response is accepted, and it binds this client to that cluster. Another
+        node may have no state yet, or be left over from the cluster before a restore.
         """
 
         async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
@@ -304,35 +354,35 @@ class Session:
         return self._epoch
 
     async def status_of(self, address: str, timeout_s: float) -> cluster.StatusResponse:
-        """What this node says of itself, also one of another cluster; raises its error."""
+        """Fetch the given node's status, even if it belongs to another cluster."""
         try:
             return await self._transport.status(address, timeout_s)
         except FailedAttempt as failure:
             raise failure.error from None
 
     async def refuse_mixed_clusters(self, status: cluster.StatusResponse) -> None:
-        """Raises MixedClustersError if a given address leads to another cluster than this status.
+        """Raise MixedClustersError if a configured address belongs to another writable cluster.
 
-        Only addresses of no connected member are asked, for a recovered cluster may have those of
-        members that were lost. What does not answer is no obstacle. After that, this client belongs
-        to the cluster for good.
+        Only addresses that are not connected members are probed; a recovered cluster may still list
+        the addresses of lost members. Unreachable nodes are ignored. Afterwards, this client is
+        permanently bound to the cluster.
         """
         members = {
             member.client_address
             for member in status.members
             if member.connected or member.name == status.name
         }
-        given = self._endpoints.configured
-        strangers = [address for address in given if address not in members]
+        configured = self._endpoints.configured
+        outsiders = [address for address in configured if address not in members]
         self._transport.is_bound = True
-        if not status.cluster_id or len(given) == 1:
+        if not status.cluster_id or len(configured) == 1:
             return
-        for address in strangers:
+        for address in outsiders:
             try:
-                other = await self.status_of(address, MEMBERS_TIMEOUT_S / len(strangers))
+                other = await self.status_of(address, MEMBERS_TIMEOUT_S / len(outsiders))
             except StatehouseError:
                 continue
-            # Without a leader it takes no writes, like a node left over from a lost cluster.
+            # A node without a leader, such as one left over from a lost cluster, accepts no writes.
             if other.leader_name and other.cluster_id not in ("", status.cluster_id):
                 raise MixedClustersError(
                     f"{address} belongs to cluster {other.cluster_id}, {status.leader_address} to "
@@ -341,7 +391,7 @@ class Session:
                 )
 
     async def refresh_members(self, address: str) -> None:
-        """Asks a node that has just answered for the members, if the list is old."""
+        """Refresh an outdated member list from a node that has just responded."""
         now_s = time.monotonic()
         with self._lock:
             if now_s < self._members_expire_s:
@@ -359,7 +409,7 @@ class Session:
 
 
 def is_stale(request: Any) -> bool:
-    """Whether any node may answer the request, even one that lags behind."""
+    """Return whether any node may serve the request, even one that lags."""
     return bool(getattr(request, "consistency", 0) == common.CONSISTENCY_STALE)
 
 

@@ -1,36 +1,29 @@
-"""Makes a span of OpenTelemetry of each call; loaded only by clients that ask for traces.
+"""Records each call as an OpenTelemetry span. Imported only if tracing is enabled.
 
-A span holds names and numbers, never a value or the text of an error. Calls about the cluster
-itself, and those that keep a lease, make none.
+Spans contain names and numbers, never values or error messages. Cluster administration and lease
+renewals are not traced.
 """
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from opentelemetry import trace
+from opentelemetry.trace import Span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._session.session import METHODS, Session
-from statehouse._session.streams import resume_stream
+from statehouse._session.retry import RetryState
+from statehouse._session.session import METHODS, Attempt, Session, StreamPosition
 from statehouse._transport.failure import FailedAttempt
 from statehouse.limits import METADATA_BYTES_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Collection, Iterable, Iterator, Sequence
+Attributes = dict[str, str | int]
 
-    from opentelemetry.trace import Span
-
-    from statehouse._session.retry import RetryState
-    from statehouse._session.session import Attempt
-    from statehouse._session.streams import StreamPosition
-
-    Attributes = dict[str, str | int]
-
-# OpenTelemetry still develops its names for the memory of agents, so they stand only here.
+# OpenTelemetry's conventions for agent memory are still changing, so they are named only here.
 OPERATION: Final = "gen_ai.operation.name"
 SEARCH: Final = "search_memory"
 UPSERT: Final = "upsert_memory"
@@ -43,15 +36,15 @@ TOOL_CALL: Final = "gen_ai.tool.call.id"
 CONVERSATION: Final = "gen_ai.conversation.id"
 
 COMMIT_TS: Final = "statehouse.commit_ts"
-"""The commit that was made, or the one whose state was read."""
+"""The commit that was written or read."""
 
 PARENT: Final = "traceparent"
-"""The name in an event's `extra` under which it keeps the span of its commit."""
+"""The key in an event's `extra` that stores the span of its commit."""
 
 PARENTS_MAX: Final = 10_000
 
 _LISTS: Final = ("records", "keys", "answers")
-"""The fields of responses that hold what was found."""
+"""The response fields that hold results."""
 
 _UNTRACED: Final = {*methods(CLUSTER_SERVICE), "WaitForLease"}
 
@@ -61,7 +54,7 @@ S = TypeVar("S", bound=Session)
 
 
 def traced(kind: type[S]) -> type[S]:
-    """Sessions of this kind, with traces."""
+    """Return a subclass of the session type that records spans."""
     return cast("type[S]", type(f"Traced{kind.__name__}", (_TracedSession, kind), {}))
 
 
@@ -69,8 +62,9 @@ class _TracedSession(Session):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._parents: dict[str, str] = {}
-        """The traceparent of transactions under way, or whose outcome is unknown, by txn_id: a
-        commit that is sent again must be the same to the byte."""
+        """The traceparent of each transaction that is in flight or has an unknown outcome, by
+        txn_id. A retried commit must be byte-identical.
+        """
 
     async def unary(
         self,
@@ -87,7 +81,7 @@ class _TracedSession(Session):
             return await super().unary(name, request, stale=stale, retry=retry, attempt=attempt)
         call = attempt or self._transport.call
 
-        async def watched(address: str, *arguments: Any) -> Any:
+        async def traced_attempt(address: str, *arguments: Any) -> Any:
             with _attempt(span, address):
                 return await call(address, *arguments)
 
@@ -96,26 +90,30 @@ class _TracedSession(Session):
                 retry = retry or self.retry_state(name)
                 with self._parent(span, message, retry) as parent:
                     request += parent
-                    response = await super().unary(name, request, retry=retry, attempt=watched)
+                    response = await super().unary(
+                        name, request, retry=retry, attempt=traced_attempt
+                    )
             else:
                 response = await super().unary(
-                    name, request, stale=stale, retry=retry, attempt=watched
+                    name, request, stale=stale, retry=retry, attempt=traced_attempt
                 )
             span.set_attributes(_results(response))
             return response
 
     @contextmanager
     def _parent(self, span: Span, commit: Any, retry: RetryState) -> Iterator[bytes]:
-        """What to add to the request, so that the event keeps the span of its commit."""
+        """Yield the bytes to append to the request so that the event stores its commit's span."""
         text = self._parents.get(commit.txn_id)
         if text is None:
             text = self._parents[commit.txn_id] = _traceparent(span, commit.metadata)
             if len(self._parents) > PARENTS_MAX:
                 del self._parents[next(iter(self._parents))]
-        kept = state.CommitRequest(metadata=state.Metadata(extra={PARENT: text} if text else {}))
+        addition = state.CommitRequest(
+            metadata=state.Metadata(extra={PARENT: text} if text else {})
+        )
         try:
-            # Encoded messages may be joined: their fields are merged.
-            yield kept.SerializeToString()
+            # Concatenating encoded protobuf messages merges their fields.
+            yield addition.SerializeToString()
         except Exception:
             if not retry.uncertain:
                 self._parents.pop(commit.txn_id, None)
@@ -126,7 +124,7 @@ class _TracedSession(Session):
         self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
     ) -> AsyncGenerator[Iterable[Any], None]:
         request = position.next_request()
-        # Following has no end to trace: the events lead to the traces of their commits.
+        # A watch never ends, so it has no span. Its events link to the traces of their commits.
         attributes = None if follow or request is None else _attributes(name, request)
         if attributes is None:
             return super().resume(name, position, stale=stale, follow=follow)
@@ -135,14 +133,16 @@ class _TracedSession(Session):
     async def _resume(
         self, name: str, position: StreamPosition, attributes: Attributes, *, stale: bool
     ) -> AsyncGenerator[Iterable[Any], None]:
-        async def watched(name: str, address: str, *arguments: Any) -> AsyncGenerator[Any, None]:
+        async def traced_attempt(
+            name: str, address: str, *arguments: Any
+        ) -> AsyncGenerator[Any, None]:
             with _attempt(span, address):
                 async with aclosing(self.stream(name, address, *arguments)) as messages:
                     async for message in messages:
                         yield message
 
         with _span(name, attributes) as span:
-            batches = resume_stream(self, name, position, stale=stale, attempt=watched)
+            batches = self._resume_stream(name, position, traced_attempt, stale=stale)
             async with aclosing(batches):
                 async for items in batches:
                     yield items
@@ -150,14 +150,14 @@ class _TracedSession(Session):
 
 @contextmanager
 def _span(name: str, attributes: Attributes) -> Iterator[Span]:
-    """The span of one call with all its attempts."""
+    """Open the span that covers all attempts of one call."""
     span = _tracer.start_span(
         str(attributes.get(OPERATION, name)), kind=trace.SpanKind.CLIENT, attributes=attributes
     )
     try:
         yield span
     except (FailedAttempt, GeneratorExit):
-        # The commit goes on under another op id; or the caller has read enough.
+        # Not errors: the commit is retried under a new op id, or the caller stopped reading.
         raise
     except BaseException as error:
         span.set_attribute("error.type", type(error).__name__)
@@ -169,28 +169,28 @@ def _span(name: str, attributes: Attributes) -> Iterator[Span]:
 
 @contextmanager
 def _attempt(span: Span, address: str) -> Iterator[None]:
-    """Tells which node was asked, and that it did not answer."""
+    """Record which node was called, and a span event if the attempt fails."""
     host, _, port = address.rpartition(":")
     span.set_attributes({"server.address": host.strip("[]"), "server.port": int(port)})
     try:
         yield
     except FailedAttempt as failure:
-        about = {"server.address": address, "error.type": type(failure.error).__name__}
-        span.add_event("failed attempt", about)
+        attributes = {"server.address": address, "error.type": type(failure.error).__name__}
+        span.add_event("failed attempt", attributes)
         raise
 
 
 def _traceparent(span: Span, metadata: state.Metadata) -> str:
-    """The span as the event keeps it; empty: there is none, or no room, or the caller gave one."""
+    """Return the span's traceparent; empty if there is none, it does not fit, or one is set."""
     carrier: dict[str, str] = {}
     TraceContextTextMapPropagator().inject(carrier, trace.set_span_in_context(span))
     text = carrier.get(PARENT, "")
-    has_room = metadata.ByteSize() + len(PARENT) + len(text) <= METADATA_BYTES_MAX
-    return text if has_room and PARENT not in metadata.extra else ""
+    fits = metadata.ByteSize() + len(PARENT) + len(text) <= METADATA_BYTES_MAX
+    return text if fits and PARENT not in metadata.extra else ""
 
 
 def _attributes(name: str, request: Any) -> Attributes | None:
-    """What a span says of a request; None: it gets no span."""
+    """Return the span attributes for a request, or None if it is not traced."""
     targets, operation, metadata = [request], SEARCH, None
     if name == "Commit":
         targets, metadata = request.operations or request.preconditions, request.metadata
@@ -204,7 +204,7 @@ def _attributes(name: str, request: Any) -> Attributes | None:
     agents = {f"{target.namespace}/{target.agent_id}" for target in scoped}
     keys = [target.key for target in targets if getattr(target, "key", "")]
     keys += getattr(request, "keys", ())
-    known = {
+    attributes = {
         "db.system.name": "statehouse",
         "db.operation.name": name,
         "db.namespace": _only(namespaces),
@@ -215,11 +215,11 @@ def _attributes(name: str, request: Any) -> Attributes | None:
         TOOL_CALL: metadata and metadata.tool_call_id,
         CONVERSATION: metadata and metadata.run_id,
     }
-    return {name: fact for name, fact in known.items() if fact}
+    return {name: value for name, value in attributes.items() if value}
 
 
 def _operation_of(operations: Sequence[state.Operation]) -> str:
-    """What a commit does to an agent's memory; empty: nothing, as it sets marks only."""
+    """Return a commit's `gen_ai` operation name, or empty if it writes only system records."""
     for operation in operations:
         if operation.HasField("value"):
             return UPSERT
@@ -234,17 +234,19 @@ def _is_renewal(target: Any) -> bool:
 
 
 def _only(names: Collection[str]) -> str:
-    """The name, if there is just one."""
+    """Return the name if there is exactly one, otherwise an empty string."""
     return next(iter(names)) if len(names) == 1 else ""
 
 
 def _results(response: Any) -> Attributes:
-    """What a span says of a response, or of all messages of a stream."""
+    """Return the span attributes for a response, or for all messages of a stream."""
     messages = response if isinstance(response, list) else [response]
-    found: Attributes = {}
+    attributes: Attributes = {}
     for message in messages:
-        found[COMMIT_TS] = getattr(message, "commit_ts", 0) or getattr(message, "served_at", 0)
+        attributes[COMMIT_TS] = getattr(message, "commit_ts", 0) or getattr(message, "served_at", 0)
         for field in _LISTS:
             if hasattr(message, field):
-                found[RECORD_COUNT] = int(found.get(RECORD_COUNT, 0)) + len(getattr(message, field))
-    return found
+                attributes[RECORD_COUNT] = int(attributes.get(RECORD_COUNT, 0)) + len(
+                    getattr(message, field)
+                )
+    return attributes

@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+from statehouse._session.session import Session
+from statehouse.models.leases import HeldLease
 
-    from statehouse._session.drivers import BlockingSession
-    from statehouse._session.session import Session
-    from statehouse.models.leases import HeldLease
-
-    Renew = Callable[[Session, HeldLease], Coroutine[Any, Any, float | None]]
+Renew = Callable[[Session, HeldLease], Coroutine[Any, Any, float | None]]
 
 _OVERDUE: Final = 0.45
-"""The fraction of its ttl after which a lease is renewed here; the event loop does it at 1/3."""
+"""The fraction of its TTL after which a lease is renewed here. The event loop renews at 1/3."""
+
+
+class _BlockingRunner(Protocol):
+    """The part of `BlockingSession` that the watchdog uses."""
+
+    def run(self, call: Renew, lease: HeldLease, /) -> float | None: ...
+
+    def close(self) -> None: ...
 
 
 class Watchdog:
     """One thread for all watched leases. It connects only once a renewal is overdue."""
 
-    def __init__(self, connect: Callable[[], BlockingSession]) -> None:
+    def __init__(self, connect: Callable[[], _BlockingRunner]) -> None:
         self._connect = connect
         self._watched: dict[object, tuple[Renew, tuple[HeldLease, ...]]] = {}
         self._changed = threading.Condition()
@@ -31,7 +36,7 @@ class Watchdog:
 
     @contextmanager
     def watch(self, renew: Renew, *leases: HeldLease) -> Iterator[None]:
-        """Keeps the leases alive for the duration of the block."""
+        """Keep the leases alive for the duration of the block."""
         handle = object()
         with self._changed:
             if not self._is_running:
@@ -57,7 +62,7 @@ class Watchdog:
                 time.sleep(min(pauses))
 
     def _wait_for_overdue(self) -> dict[HeldLease, Renew]:
-        """Blocks until leases are overdue and returns them; empty: nothing is watched any more."""
+        """Block until leases are overdue and return them. Empty once nothing is watched."""
         with self._changed:
             while self._watched:
                 held = {

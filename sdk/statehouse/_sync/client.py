@@ -2052,7 +2052,7 @@ class Statehouse:
             OutcomeUnknownError: The change may or may not have been committed.
         """
         tx = self._transaction(namespace, metadata)
-        return self._session.run(leases.end, tx, agent_id, name)
+        return self._session.run(leases.revoke, tx, agent_id, name)
 
     # -- Effects ----------------------------------------------------------------------------------
 

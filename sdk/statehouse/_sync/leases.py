@@ -54,7 +54,7 @@ class Lease(HeldLease):
         """
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
-        self._session.run(leases.take, self, self._wait_s)
+        self._session.run(leases.acquire, self, self._wait_s)
         self._stop_renewing = self._session.repeat(leases.BRIEF_S, leases.renew, self)
 
     def release(self) -> None:
@@ -70,7 +70,7 @@ class Lease(HeldLease):
             return
         self._stop_renewing()
         self._stop_renewing = None
-        self._session.run(leases.give_back, self)
+        self._session.run(leases.release, self)
 
     def __enter__(self) -> Self:
         self.acquire()

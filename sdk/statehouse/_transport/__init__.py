@@ -1,1 +1,1 @@
-"""Carries single calls to single nodes. The only room that imports grpc."""
+"""Sends one attempt of a call to one node. The only package that imports grpc."""

@@ -1,23 +1,20 @@
-"""Sends the calls of asyncio's tasks."""
+"""The asyncio transport."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
+from statehouse_proto.services import Method
 
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.failure import Certainty
 
-if TYPE_CHECKING:
-    from statehouse_proto.services import Method
-
-
 _END: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
-"""What a stream gives after its last message."""
+"""Returned by a stream after its last message."""
 
 
 class AsyncNodeChannel(NodeChannel):
@@ -44,7 +41,7 @@ class AsyncNodeChannel(NodeChannel):
             raise self._transport.cancelled() from None
 
     async def close(self) -> None:
-        """Calls under way fail."""
+        """Close the channel. Calls in flight fail."""
         if self._exchange is not None:
             await self._exchange.close()
         await self.grpc_channel.close()
@@ -72,7 +69,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         await asyncio.sleep(wait_s)
 
     async def close(self) -> None:
-        """Closes every channel; calls under way fail, later ones are refused."""
+        """Close every channel. Calls in flight fail, and later calls are rejected."""
         if forked_process.is_lost():
             return
         for channel in self.take_all():
@@ -80,7 +77,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         forked_process.closed(self)
 
     def cancelled(self) -> BaseException:
-        """The error for a cancellation out of gRPC: of the task itself, or of its channel."""
+        """Return the error for a gRPC cancellation, of either the task or its channel."""
         task = asyncio.current_task()
         if task is None or task.cancelling():
             return asyncio.CancelledError()

@@ -1,12 +1,13 @@
-"""Carries the calls of many tasks to one node on one stream."""
+"""Multiplexes the calls of many asyncio tasks to one node over one stream."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections import deque
+from collections.abc import Callable
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 from statehouse_proto.v2 import state_pb2 as state
@@ -14,42 +15,40 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._transport import framing
 from statehouse.limits import EXCHANGE_CALLS_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-
 TURNS: Final = 2
-"""Tasks answered together send again together, so client and servers would take turns being idle.
-Replies to all calls under way are handed out in this many parts."""
+"""Replies to the calls in flight are delivered in this many batches. Tasks that wake together send
+together, so with one batch the client and the servers would alternate being idle.
+"""
 
 TURN_COMMITS_S: Final = 0.002
-"""How long the tasks of a part of commits work, at least. Each message of commits costs the servers
-a round, so smaller parts do not pay."""
+"""The minimum CPU time that the tasks of one batch of commits should use. Each message of commits
+costs the servers a replication round, so smaller batches lower throughput.
+"""
 
 TURN_READS_MIN: Final = 16
-"""How many reads a part has, at least. Their messages cost the servers less."""
+"""The minimum size of a batch of reads, which cost the servers less than commits."""
 
 WORK_S_MIN: Final = 0.000_001
-"""The least work of a task that counts: a clock with long ticks may say 0."""
+"""A lower bound on a task's measured CPU time, because a coarse clock may report 0."""
 
 BLOCKED_S: Final = 0.1
-"""With a timer this late, the event loop was blocked; it then gets this long to read replies."""
+"""If a timer is this late, the event loop was blocked, and gets this long to read replies."""
 
 _LOCAL_ENDS: Final = (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.CancelledError)
-"""What gRPC raises, besides RpcError, when a call is over on this side."""
+"""What gRPC raises, besides RpcError, when a call has ended locally."""
 
 
 class AsyncExchange:
-    """One stream, from the first call to its end."""
+    """One multiplexed stream to a node."""
 
     def __init__(self, channel: Any, metadata: Any = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._ids = count(1)
         self._outgoing: deque[tuple[asyncio.Future[state.Reply], bytes]] = deque()
         self._pending: dict[int, tuple[asyncio.Future[state.Reply], float]] = {}
-        """The future and the deadline of each call under way."""
+        """The future and deadline of each call in flight."""
         self._work_s = TURN_COMMITS_S / 64
-        """Processor time that a task takes after a reply: a recent mean."""
+        """A moving average of the CPU time that a task uses after a reply."""
         self._wake_writer = asyncio.Event()
         self._used_s = self._loop.time()
         self._timer_s = self._used_s + framing.IDLE_S
@@ -60,10 +59,10 @@ class AsyncExchange:
         self._reading = self._loop.create_task(self._read())
 
     def call(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[state.Reply]:
-        """A future of the reply to one call; `field` is one of FIELDS.
+        """Queue a call and return a future for its reply. `field` is one of FIELDS.
 
-        Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that comes
-        after a time-out, or after the future was cancelled, is dropped.
+        Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that arrives
+        after a timeout or a cancellation is dropped.
         """
         if self.ended:
             raise framing.ExchangeClosed
@@ -84,11 +83,11 @@ class AsyncExchange:
         return future
 
     async def close(self) -> None:
-        """Ends the stream; calls under way fail."""
+        """End the stream. Calls in flight fail."""
         self._end(None)
         await asyncio.gather(self._writing, self._reading, return_exceptions=True)
 
-    # -- Calls out
+    # -- Sending
 
     async def _write(self) -> None:
         try:
@@ -107,7 +106,7 @@ class AsyncExchange:
             return
 
     def _next_message(self) -> bytes:
-        """The waiting calls that were not cancelled; empty if all were."""
+        """Encode the queued calls that were not cancelled. Empty if all were."""
         outgoing = self._outgoing
         parts: list[bytes] = []
         size_bytes = 0
@@ -121,13 +120,13 @@ class AsyncExchange:
             outgoing.popleft()
         return b"".join(parts)
 
-    # -- Replies in
+    # -- Receiving
 
     async def _read(self) -> None:
         error: grpc.RpcError | None = None
         try:
-            # Not read(): after a failed write it drops the replies that are here already, and for
-            # gRPC a stream with unread messages never ends.
+            # Not read(): after a failed write it drops replies that have already arrived, and gRPC
+            # never ends a stream that has unread messages.
             async for message in self._call:
                 await self._receive(message)
         except grpc.RpcError as ended:
@@ -141,27 +140,27 @@ class AsyncExchange:
         pending = self._pending
         replies = state.ExchangeResponse.FromString(message).replies
         is_commits = bool(replies) and replies[0].HasField("commit")
-        least = int(TURN_COMMITS_S / self._work_s) if is_commits else TURN_READS_MIN
-        turn = max(least, len(pending) // TURNS, 1)
-        for start in range(0, len(replies), turn):
-            part = replies[start : start + turn]
-            for reply in part:
+        minimum = int(TURN_COMMITS_S / self._work_s) if is_commits else TURN_READS_MIN
+        batch_size = max(minimum, len(pending) // TURNS, 1)
+        for start in range(0, len(replies), batch_size):
+            batch = replies[start : start + batch_size]
+            for reply in batch:
                 call = pending.pop(reply.id, None)
                 if call is not None and not call[0].done():
                     call[0].set_result(reply)
-            began_s = time.thread_time()
+            started_s = time.thread_time()
             await asyncio.sleep(0)
-            work_s = (time.thread_time() - began_s) / len(part)
+            work_s = (time.thread_time() - started_s) / len(batch)
             self._work_s += (max(work_s, WORK_S_MIN) - self._work_s) / 8
 
     def _end(self, error: grpc.RpcError | None) -> None:
-        self._refuse_calls()
+        self._reject_calls()
         self._call.cancel()
         # A write that waits for a connection does not end with its call.
         self._writing.cancel()
         self._fail(list(self._pending), lambda: framing.ReplyLost(error))
 
-    def _refuse_calls(self) -> None:
+    def _reject_calls(self) -> None:
         self.ended = True
         self._timer.cancel()
         self._wake_writer.set()
@@ -180,10 +179,10 @@ class AsyncExchange:
         self._timer = self._loop.call_at(at_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Fails the calls whose deadline has passed; closes the exchange after IDLE_S."""
+        """Fail the calls whose deadline has passed, and close the exchange after IDLE_S."""
         now_s = self._loop.time()
         if now_s > self._timer_s + BLOCKED_S:
-            # Some task has kept the event loop, and replies may have arrived meanwhile.
+            # A task blocked the event loop, and replies may have arrived in the meantime.
             self._set_timer(now_s + BLOCKED_S)
             return
         late = [
@@ -195,4 +194,4 @@ class AsyncExchange:
         elif now_s < self._used_s + framing.IDLE_S:
             self._set_timer(self._used_s + framing.IDLE_S)
         else:
-            self._refuse_calls()
+            self._reject_calls()

@@ -1,19 +1,17 @@
-"""Sends the calls of threads."""
+"""The synchronous transport."""
 
 from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
+from statehouse_proto.services import Method
 
 from statehouse._transport import forked_process
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
-
-if TYPE_CHECKING:
-    from statehouse_proto.services import Method
 
 
 class _NodeChannel(NodeChannel):
@@ -25,7 +23,7 @@ class _NodeChannel(NodeChannel):
         self._exchange: Exchange | None = None
 
     def exchange(self) -> Exchange:
-        """The open exchange; a new one when there is none."""
+        """Return the open exchange, creating one if necessary."""
         with self._lock:
             if self._exchange is None or self._exchange.ended:
                 self._exchange = Exchange(self.grpc_channel, self.metadata)
@@ -41,7 +39,7 @@ class _NodeChannel(NodeChannel):
         return self.callable_of(method)(request, timeout=timeout_s, metadata=self.metadata)
 
     def close(self) -> None:
-        """Calls under way fail."""
+        """Close the channel. Calls in flight fail."""
         with self._lock:
             if self._exchange is not None:
                 self._exchange.close()
@@ -66,7 +64,7 @@ class Transport(ChannelPool[_NodeChannel]):
         time.sleep(wait_s)
 
     def close(self) -> None:
-        """Closes every channel; calls under way fail, later ones are refused."""
+        """Close every channel. Calls in flight fail, and later calls are rejected."""
         if forked_process.is_lost():
             return
         for channel in self.take_all():

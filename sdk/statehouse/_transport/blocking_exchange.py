@@ -1,12 +1,13 @@
-"""Carries the calls of many threads to one node on one stream."""
+"""Multiplexes the calls of many threads to one node over one stream."""
 
 from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
 from itertools import count
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 from statehouse_proto.v2 import state_pb2 as state
@@ -14,16 +15,12 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._transport import forked_process, framing
 from statehouse.limits import EXCHANGE_CALLS_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-
 HOLD_S: Final = 0.0005
-"""How long a message waits for threads that just got a reply; most of them call again."""
+"""How long a message is held for threads that just got a reply, since most call again."""
 
 
 class _PendingCall:
-    """A call under way; `done` is held until the reply is here, or will never come."""
+    """A call in flight. `done` is held until the reply arrives or the exchange ends."""
 
     __slots__ = ("done", "reply")
 
@@ -34,7 +31,7 @@ class _PendingCall:
 
 
 class Exchange:
-    """One stream, from the first call to its end; thread-safe."""
+    """One multiplexed stream to a node. Thread-safe."""
 
     def __init__(self, channel: grpc.Channel, metadata: Any = None) -> None:
         self._ids = count(1)
@@ -42,19 +39,19 @@ class Exchange:
         self._lock = threading.Lock()
         self._pending: dict[int, _PendingCall] = {}
         self._expected = 0
-        """Threads that got a reply and have not called again; an estimate."""
+        """An estimate of the threads that got a reply and have not called again."""
         self.ended = False
         self._error: grpc.RpcError | None = None
         forked_process.opened(self)
         start = channel.stream_stream(framing.METHOD.path, None, self._receive)
         self._call: Any = start(self._messages(), metadata=metadata)
-        threading.Thread(target=self._follow, name="statehouse-exchange", daemon=True).start()
+        threading.Thread(target=self._wait_for_end, name="statehouse-exchange", daemon=True).start()
 
     def call(self, field: str, request: Any, timeout_s: float) -> state.Reply:
-        """The reply to one call; `field` is one of FIELDS.
+        """Make a call and return its reply. `field` is one of FIELDS.
 
-        Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that comes
-        after a time-out is dropped.
+        Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that arrives
+        after a timeout is dropped.
         """
         call_id = next(self._ids)
         encoded = framing.encode(call_id, field, request)
@@ -77,7 +74,7 @@ class Exchange:
         raise TimeoutError
 
     def close(self) -> None:
-        """Ends the stream; calls under way fail."""
+        """End the stream. Calls in flight fail."""
         self._call.cancel()
         self._end(None)
 
@@ -106,11 +103,11 @@ class Exchange:
             yield b"".join(parts)
 
     def _another(self, hold_until_s: float) -> bytes | None:
-        """A further call for this message; waits only for threads that just got a reply.
+        """Return another call for this message, or raise Empty.
 
-        Raises Empty when there is none.
+        Waits only for threads that just got a reply.
         """
-        # The thread behind the last call is no longer expected.
+        # The thread that made the last call is no longer expected.
         self._expected = max(0, self._expected - 1)
         if not self._expected:
             return self._outgoing.get_nowait()
@@ -121,7 +118,7 @@ class Exchange:
             raise
 
     def _next(self) -> bytes | None:
-        """The next call; None at the end of the exchange."""
+        """Return the next call, or None when the exchange ends."""
         while True:
             try:
                 return self._outgoing.get(timeout=framing.IDLE_S)
@@ -134,7 +131,7 @@ class Exchange:
     # -- On gRPC's receiving thread, and on the exchange's own
 
     def _receive(self, message: bytes) -> bool:
-        """Hands out replies while they are parsed; iterating would cost another thread switch."""
+        """Deliver replies from the deserializer, which saves a thread switch over iterating."""
         for reply in state.ExchangeResponse.FromString(message).replies:
             pending = self._pending.pop(reply.id, None)
             if pending is not None:
@@ -143,7 +140,7 @@ class Exchange:
                 pending.done.release()
         return True
 
-    def _follow(self) -> None:
+    def _wait_for_end(self) -> None:
         error: grpc.RpcError | None = None
         try:
             for _ in self._call:

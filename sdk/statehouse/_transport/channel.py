@@ -1,74 +1,68 @@
-"""Makes one attempt of a call at one node."""
+"""The gRPC channels of a client, and single attempts of calls on them."""
 
 from __future__ import annotations
 
 import math
 import threading
 import time
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import grpc
-from statehouse_proto.services import CLUSTER_SERVICE, methods
+from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse.config import Credentials
 from statehouse.errors import NotAuthenticatedError, StatehouseError
 from statehouse.limits import MESSAGE_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable
-
-    from statehouse_proto.services import Method
-
-    from statehouse.config import Credentials
-
 
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", 2 * MESSAGE_BYTES_MAX),
     # Error details travel in headers, and conflicts may name many keys.
     ("grpc.max_metadata_size", 64 * 1024),
-    # While calls are under way, a silent node is noticed within 10 s. Nodes refuse more pings.
+    # Detect a silent node within 10 s while calls are in flight. Nodes reject faster pings.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    # Without it, gRPC waits a minute for the answer to a ping.
+    # Without this, gRPC waits a minute for a ping to be acknowledged.
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
-    # Reconnect quickly: session/endpoints.py spaces the attempts.
+    # Reconnect quickly, because _session/endpoints.py already backs off.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Only session/retry.py knows what may be repeated.
+    # Only _session/retry.py knows which calls are safe to retry.
     ("grpc.enable_retries", 0),
     # Two clients of one process share nothing.
     ("grpc.use_local_subchannel_pool", 1),
-    # Nodes are reached directly, whatever proxy the environment names for the web.
+    # Ignore HTTP proxies configured in the environment.
     ("grpc.enable_http_proxy", 0),
 )
 
 CONNECT_TIMEOUT_S: Final = 1.5
 
 CONNECTED_S: Final = 1.0
-"""After this long without a call, the next one first asks whether this is still the same cluster.
-gRPC connects again without a word, and `statehoused recover` may have made another one meanwhile.
+"""After this much idle time, the next call first checks the node's cluster id. gRPC reconnects
+silently, and `statehoused recover` may have replaced the cluster in the meantime.
 """
 
 _STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
 
 
 def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredentials | None:
-    """What gRPC encrypts with; None: nothing is encrypted."""
+    """Return gRPC's TLS credentials, or None for plaintext."""
     if credentials is None:
         return None
-    texts = credentials.ca, credentials.key, credentials.certificate
-    return grpc.ssl_channel_credentials(*[text.encode() or None for text in texts])
+    pems = credentials.ca, credentials.key, credentials.certificate
+    return grpc.ssl_channel_credentials(*[text.encode() or None for text in pems])
 
 
 def open_channel(kind: Any, address: str, credentials: grpc.ChannelCredentials | None) -> Any:
-    """A channel of `grpc` or of `grpc.aio`."""
+    """Open a channel. `kind` is the module `grpc` or `grpc.aio`."""
     if credentials is None:
         return kind.insecure_channel(address, options=OPTIONS)
     return kind.secure_channel(address, credentials, options=OPTIONS)
@@ -78,19 +72,19 @@ Metadata = tuple[tuple[str, str], ...] | None
 
 
 def metadata_of(credentials: Credentials | None) -> Metadata:
-    """What goes with each call. gRPC has a way of its own for tokens, which costs 180 us a call."""
+    """Return the metadata for each call. gRPC's own call credentials cost 180 us per call."""
     token = credentials.token if credentials else ""
     return (("authorization", f"Bearer {token}"),) if token else None
 
 
 class CallSpec(NamedTuple):
-    """A method, and what must hold before it is called."""
+    """A method and how to call it."""
 
     method: Method
     probe: bool
     """Test the connection even if it is known to be up: the node may have died meanwhile."""
     exchange_field: str | None
-    """The field of an exchange's messages that carries the call; None: it needs its own RPC."""
+    """The exchange field that carries the call, or None if it needs its own RPC."""
 
 
 class NodeChannel:
@@ -101,25 +95,25 @@ class NodeChannel:
         self.grpc_channel = grpc_channel
         self.metadata: Metadata = None
         self.used_s = -math.inf
-        """When a call last ended, also by a time-out; minus infinity after the connection broke."""
+        """When a call last completed or timed out. Minus infinity after the connection broke."""
         self.has_exchange = True
-        """False: the node does not know the method Exchange."""
+        """Whether the node implements Exchange."""
         self._callables: dict[str, Any] = {}
 
     def is_connected(self, now_s: float) -> bool:
-        """Whether the connection was in use within CONNECTED_S, and has not broken."""
+        """Return whether the connection was used within CONNECTED_S and has not broken."""
         return now_s - self.used_s < CONNECTED_S
 
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Awaitable[Any]:
-        """The Reply to a call on the exchange; raises as `Exchange.call`."""
+        """Make a call on the exchange. Returns and raises like `Exchange.call`."""
         raise NotImplementedError
 
     def call_alone(self, method: Method, request: Any, timeout_s: float) -> Awaitable[Any]:
-        """The response to a unary call in an RPC of its own; raises grpc.RpcError."""
+        """Make a unary call in its own RPC. Raises grpc.RpcError."""
         raise NotImplementedError
 
     def callable_of(self, method: Method) -> Any:
-        """gRPC's callable for the method."""
+        """Return gRPC's callable for the method."""
         bound = self._callables.get(method.path)
         if bound is None:
             grpc_channel = self.grpc_channel
@@ -149,20 +143,20 @@ class ChannelPool(Generic[C]):
         self._grpc_credentials = channel_credentials(credentials)
         self._channels: dict[str, C] = {}
         self._retired: list[C] = []
-        """With the credentials from before: calls may be under way there."""
+        """Channels that take no new calls, but may still have calls in flight."""
         self._closed = False
         self.cluster_id = ""
-        """The cluster that this client belongs to; empty before a node has told."""
+        """The id of this client's cluster, or empty until a node has responded."""
         self._first_address = ""
         self.is_bound = False
-        """Whether only that cluster will do: it had a leader, or something was taken from it.
-
-        Before that, one with a leader replaces it: the first node may be left over from a cluster
-        that was recovered elsewhere.
+        """Whether the client is bound to that cluster: it had a leader, or served data.
+        
+        Until then, a cluster with a leader replaces it, because the first node may be left over
+        from a cluster that was recovered elsewhere.
         """
 
     async def call(self, address: str, spec: CallSpec, request: Any, timeout_s: float) -> Any:
-        """One attempt of a unary call; raises FailedAttempt."""
+        """Make one attempt of a unary call. Raises FailedAttempt."""
         channel = self._channels.get(address) or self.channel(address)
         now_s = time.monotonic()
         deadline_s = now_s + timeout_s
@@ -180,7 +174,7 @@ class ChannelPool(Generic[C]):
                 except TooLargeForExchange:
                     break
                 except TimeoutError:
-                    # An overloaded node must not be asked more than before.
+                    # Skip the next probe, which would add load to an overloaded node.
                     channel.used_s = time.monotonic()
                     raise status_codes.timed_out(channel.address) from None
                 except ReplyLost as error:
@@ -203,11 +197,11 @@ class ChannelPool(Generic[C]):
     async def stream(
         self, address: str, spec: CallSpec, request: Any, timeout_s: float | None
     ) -> AsyncGenerator[Any, None]:
-        """The messages of one attempt of a streamed call, which fails after `timeout_s`."""
+        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
         channel = self.channel(address)
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
-                # Else a stream that cannot connect would end as one that was not answered.
+                # Otherwise a connection failure would look like an unanswered stream.
                 channel = await self.connect(address, CONNECT_TIMEOUT_S)
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
@@ -224,37 +218,37 @@ class ChannelPool(Generic[C]):
                 call.cancel()
 
     def read(self, call: Any) -> Awaitable[Any]:
-        """The next message of a streamed call, None at its end; raises grpc.RpcError."""
+        """Return a stream's next message, or None at its end. Raises grpc.RpcError."""
         raise NotImplementedError
 
     def sleep(self, wait_s: float) -> Awaitable[None]:
-        """Waits as calls do: a blocking transport never suspends."""
+        """Sleep. A blocking transport blocks the thread instead of suspending."""
         raise NotImplementedError
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> C:
-        """A new channel to this node."""
+        """Open a new channel to the node."""
         raise NotImplementedError
 
     def end(self, channel: C) -> Awaitable[None]:
-        """Closes a channel; calls under way fail."""
+        """Close a channel. Calls in flight fail."""
         raise NotImplementedError
 
     async def connect(self, address: str, timeout_s: float) -> C:
-        """The channel to this node, with the credentials as they are now.
+        """Return a verified channel to the node, using the current credentials.
 
-        Proves by a Status call that the connection is up and leads to the cluster that this client
-        began with; raises FailedAttempt if not. gRPC's own connectivity watch polls from a thread
-        that fails loudly when the channel is closed meanwhile.
+        A Status call proves that the connection is up and leads to this client's cluster; otherwise
+        FailedAttempt is raised. gRPC's own connectivity watch is not used, because its polling
+        thread raises if the channel is closed concurrently.
         """
-        await self._renew()
+        await self._reload_credentials()
         channel = self.channel(address)
-        self._recognize(channel, await self._status(channel, timeout_s))
+        self._check_cluster(channel, await self._status(channel, timeout_s))
         channel.used_s = time.monotonic()
         return channel
 
     async def status(self, address: str, timeout_s: float) -> cluster.StatusResponse:
-        """What a node says of itself, whatever its cluster is; raises FailedAttempt."""
-        await self._renew()
+        """Fetch a node's status without checking its cluster id. Raises FailedAttempt."""
+        await self._reload_credentials()
         try:
             return await self._status(self.channel(address), timeout_s)
         except (ValueError, grpc.aio.UsageError) as error:
@@ -272,14 +266,14 @@ class ChannelPool(Generic[C]):
                 failure = status_codes.not_connected(
                     channel.address, details, timed_out=failure.timed_out
                 )
-            # It answered, but not whose node it is, and the call itself was not sent.
+            # The cluster id is still unverified, and the actual call was not sent.
             channel.used_s = -math.inf
             failure.certainty = Certainty.ATTEMPT
             raise failure from None
         return status
 
-    def _recognize(self, channel: C, status: cluster.StatusResponse) -> None:
-        """Raises FailedAttempt if the node belongs to another cluster than this client."""
+    def _check_cluster(self, channel: C, status: cluster.StatusResponse) -> None:
+        """Raise FailedAttempt if the node does not belong to this client's cluster."""
         with self._lock:
             if not self.cluster_id:
                 self.cluster_id, self._first_address = status.cluster_id, channel.address
@@ -289,21 +283,21 @@ class ChannelPool(Generic[C]):
                         channel.address, status, self._first_address, self.cluster_id
                     )
                 self.cluster_id, self._first_address = status.cluster_id, channel.address
-                # The others were connected to without this knowledge.
+                # The other channels were verified against the previous cluster id.
                 self._retired += [old for old in self._channels.values() if old is not channel]
                 self._channels = {channel.address: channel}
             self.is_bound = self.is_bound or bool(status.leader_name)
 
-    async def _renew(self) -> None:
-        """Leaves the channels if the credentials have changed, which gRPC takes for new ones only.
+    async def _reload_credentials(self) -> None:
+        """Retire the channels if the credentials changed, since gRPC cannot update open ones.
 
-        Calls under way there go on. Only when the credentials change once more are they ended.
+        Calls in flight continue. Retired channels are closed at the next change of credentials.
         """
         if self._credentials is None:
             return
         renewed = self._credentials.renewed()
         with self._lock:
-            # Equal are also those that another thread has just read from the same file.
+            # They are also equal if another thread has just reloaded the same file.
             if renewed == self._credentials or self._closed:
                 return
             self._credentials = renewed
@@ -314,24 +308,24 @@ class ChannelPool(Generic[C]):
             await self.end(channel)
 
     def doubt(self, address: str) -> None:
-        """Lets the next call there prove the connection first."""
+        """Make the next call to the node verify the connection first."""
         if (channel := self._channels.get(address)) is not None:
             channel.used_s = -math.inf
 
     def failure(self, channel: C, error: grpc.RpcError) -> FailedAttempt:
-        """The error to raise for one of gRPC's on this channel."""
+        """Translate a gRPC error on this channel."""
         if self._closed:
             return self.client_closed(Certainty.NONE)
         failure = status_codes.rpc_failure(error, channel.address)
         if not failure.broken:
             channel.used_s = time.monotonic()
             if self._credentials is not None and isinstance(failure.error, NotAuthenticatedError):
-                # The file may have another token by now.
+                # The credentials file may contain a new token by now.
                 channel.used_s = -math.inf
                 failure.retry = metadata_of(self._credentials.renewed()) != channel.metadata
             return failure
         channel.used_s = -math.inf
-        # The node may come back in another version.
+        # The node may restart with another release.
         channel.has_exchange = True
         return failure
 
@@ -344,11 +338,11 @@ class ChannelPool(Generic[C]):
         return status_codes.stream_ended(channel.address)
 
     def closed_while_used(self, error: Exception) -> Exception:
-        """gRPC refuses calls on a closed channel with errors other than RpcError."""
+        """Translate the non-RpcError exceptions that gRPC raises on a closed channel."""
         return self.client_closed(Certainty.NONE) if self._closed else error
 
     def channel(self, address: str) -> C:
-        """The channel to this node, opened when first needed."""
+        """Return the channel to the node, opening it on first use."""
         channel = self._channels.get(address)
         if channel is not None:
             return channel
@@ -366,7 +360,7 @@ class ChannelPool(Generic[C]):
             return channel
 
     def take_all(self) -> list[C]:
-        """The channels, to be closed; later calls are refused."""
+        """Remove and return all channels for closing. Later calls are rejected."""
         with self._lock:
             self._closed = True
             channels = [*self._channels.values(), *self._retired]
@@ -375,7 +369,7 @@ class ChannelPool(Generic[C]):
         return channels
 
     def client_closed(self, certainty: Certainty) -> FailedAttempt:
-        """The failure of a call on a closed client; certainty: whether it may have been sent."""
+        """Return the failure for a call on a closed client, which may or may not have been sent."""
         error = StatehouseError(f"this client is closed; create a new {self.client}()")
         return FailedAttempt(error, False, certainty)
 

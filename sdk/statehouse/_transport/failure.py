@@ -1,12 +1,10 @@
-"""Describes a failed attempt of a call."""
+"""The failure of a single attempt of a call."""
 
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from statehouse.errors import StatehouseError
+from statehouse.errors import StatehouseError
 
 
 class Certainty(Enum):
@@ -18,7 +16,7 @@ class Certainty(Enum):
 
 
 class FailedAttempt(Exception):
-    """One attempt of a call failed; never leaves the SDK."""
+    """One attempt of a call failed. Never raised to users of the SDK."""
 
     def __init__(
         self,
@@ -35,16 +33,16 @@ class FailedAttempt(Exception):
     ) -> None:
         super().__init__(str(error))
         self.error = error
-        """Raised to the user when there is no further attempt."""
+        """The error to raise to the user if there is no further attempt."""
         self.retry = retry
         """Whether another attempt may succeed."""
         self.certainty = certainty
         self.reached = reached
-        """Whether a connection was up; False: nothing was sent."""
+        """Whether a connection was established. If not, nothing was sent."""
         self.timed_out = timed_out
         self.broken = broken
         """Whether the connection failed."""
         self.leader_address = leader_address
         self.leader_term = leader_term
         self.needs_new_op_id = needs_new_op_id
-        """The op id is too old, or a program that began as a copy of this one has used it."""
+        """The op id has expired, or a copy of this process has already used it."""

@@ -1,4 +1,4 @@
-"""Refuses to use gRPC in a process that was forked while a client was open."""
+"""Prevents the use of gRPC in a process that was forked while a client was open."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from typing import Any, Final
 from statehouse.errors import ForkedProcessError
 
 _users: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-"""Everything that has gRPC's threads at work."""
+"""The objects that keep gRPC's threads running."""
 
 _lost = False
 
 _ENDING_S_MAX: Final = 1.0
-"""How long gRPC may take to end its threads after its last channel was closed."""
+"""How long gRPC may take to stop its threads after its last channel is closed."""
 _THREADS: Final = Path("/proc/self/task")
 _NAMES: Final = ("event_engine", "grpc_", "lifeguard")
 _left_at_s = float("-inf")
-"""When somebody last stopped using gRPC."""
+"""When an object last stopped using gRPC."""
 
 
 def opened(user: Any) -> None:
-    """`user` is about to use gRPC, until it is `closed` or collected."""
+    """Register `user` as using gRPC until it is `closed` or garbage-collected."""
     if user not in _users:
         weakref.finalize(user, _note_end).atexit = False
     _users.add(user)
 
 
 def closed(user: Any) -> None:
-    """`user` no longer uses gRPC."""
+    """Record that `user` no longer uses gRPC."""
     _users.discard(user)
     _note_end()
 
@@ -42,12 +42,12 @@ def _note_end() -> None:
 
 
 def is_lost() -> bool:
-    """Whether gRPC must not be entered: its threads and locks did not survive the fork."""
+    """Return whether gRPC is unusable because its threads and locks did not survive a fork."""
     return _lost
 
 
 def check() -> None:
-    """Raises ForkedProcessError where gRPC is lost."""
+    """Raise ForkedProcessError if gRPC is unusable in this process."""
     if _lost:
         raise ForkedProcessError(
             "this process was forked while a Statehouse client was open, which gRPC does not"
@@ -57,18 +57,18 @@ def check() -> None:
 
 
 def _before_fork() -> None:
-    """Waits until gRPC has ended its threads: the child would inherit the locks that they hold."""
+    """Wait for gRPC's threads to exit, so that the child does not inherit held locks."""
     while not _users and time.monotonic() < _left_at_s + _ENDING_S_MAX and _has_threads():
         time.sleep(0.001)
 
 
 def _has_threads() -> bool:
-    """Whether gRPC has threads in this process; only Linux tells."""
+    """Return whether gRPC has threads in this process. Always false outside Linux."""
     try:
         return any(
             (thread / "comm").read_text().startswith(_NAMES) for thread in _THREADS.iterdir()
         )
-    except OSError:  # There is no such folder, or a thread has just ended.
+    except OSError:  # The directory does not exist, or a thread has just exited.
         return _THREADS.exists()
 
 

@@ -1,4 +1,4 @@
-"""Writes the messages of an exchange: one stream that carries many calls to a node."""
+"""The framing of an exchange: one stream that multiplexes many calls to a node."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ FIELDS: Final = {"Commit": "commit", "Get": "get", "GetMany": "get_many"}
 """The methods whose calls an exchange may carry, and the field that holds each."""
 
 FULL_BYTES: Final = 512 * 1024
-"""A message of this size takes no more calls."""
+"""No more calls are added to a message of this size."""
 
 ALONE_BYTES: Final = 128 * 1024
-"""A larger call gets an RPC of its own: small ones need not wait behind it, and a node reads only a
-few of those at a time."""
+"""A larger call gets its own RPC. This avoids head-of-line blocking, and a node reads only a few
+such RPCs at a time.
+"""
 
 IDLE_S: Final = 15.0
 """An exchange is closed after this long without calls."""
@@ -33,25 +34,25 @@ class TooLargeForExchange(Exception):
 
 
 class ReplyLost(Exception):
-    """The exchange ended before the reply; `error` is gRPC's, None if the node closed it."""
+    """The exchange ended before the reply. `error` is gRPC's, or None if the node closed it."""
 
     def __init__(self, error: grpc.RpcError | None) -> None:
         super().__init__(str(error))
         self.error = error
         code = error.code() if isinstance(error, grpc.Call | grpc.aio.AioRpcError) else None
         self.unknown_method = code is grpc.StatusCode.UNIMPLEMENTED
-        """The node does not know the method Exchange, so nothing was done."""
+        """The node does not implement Exchange, so the call had no effect."""
 
 
 _TAGS: Final = {"commit": b"\x12", "get": b"\x1a", "get_many": b"\x22"}
 
 
 def encode(call_id: int, field: str, request: Any) -> bytes:
-    """An ExchangeRequest of one call; `request` may be serialized already.
+    """Encode one call as an ExchangeRequest. `request` may already be serialized.
 
-    Joined, the bytes of several calls are the message of all of them.
+    Concatenating the results for several calls gives one message with all of them.
     """
     body: bytes = request if isinstance(request, bytes) else request.SerializeToString()
     number, size = varint(call_id), varint(len(body))
-    whole = varint(2 + len(number) + len(size) + len(body))
-    return b"".join((b"\x0a", whole, b"\x08", number, _TAGS[field], size, body))
+    total_size = varint(2 + len(number) + len(size) + len(body))
+    return b"".join((b"\x0a", total_size, b"\x08", number, _TAGS[field], size, body))

@@ -1,4 +1,4 @@
-"""Passes calls of clients that cannot encrypt on to a cluster, from a socket of this machine."""
+"""Forwards calls from a Unix socket to a cluster, for clients that do not support TLS."""
 
 from __future__ import annotations
 
@@ -6,40 +6,36 @@ import asyncio
 import os
 import time
 from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 
-from statehouse._transport.aio import AsyncTransport
+from statehouse._transport.aio import AsyncNodeChannel, AsyncTransport
 from statehouse._transport.channel import CONNECT_TIMEOUT_S, OPTIONS
 from statehouse._transport.failure import FailedAttempt
+from statehouse.config import ClientConfig
 from statehouse.errors import StatehouseError
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
-
-    from statehouse._transport.aio import AsyncNodeChannel
-    from statehouse.config import ClientConfig
-
 _PRIVATE: Final = 0o177
-_PATIENCE_S: Final = 10.0
-"""How long a call waits for a node: these clients do not try again."""
+_CONNECT_WAIT_S: Final = 10.0
+"""How long a call waits for a reachable node, because these clients do not retry."""
 _PAUSE_S: Final = 0.2
 
 
 class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs know parameters
-    """Whoever may open the socket is the user of the credentials."""
+    """A gRPC proxy. Any process that can open the socket acts with the proxy's credentials."""
 
     def __init__(self, config: ClientConfig) -> None:
         self._transport = AsyncTransport(config.credentials)
-        # It does not see what its clients write, or take from a node.
+        # Bind immediately: the proxy cannot see what its clients have read or written.
         self._transport.is_bound = True
         self._endpoints = deque(config.endpoints)
-        """The first is the one in use: a node keeps the transactions that were begun there."""
+        """The first is in use. The proxy stays with it, because it holds the open transactions."""
 
     async def serve(self, path: str) -> None:
-        """Serves at this path, for the user of this process only, until it is cancelled."""
+        """Serve on a socket that only this process's user can open, until cancelled."""
         server = grpc.aio.server(options=OPTIONS)
         server.add_generic_rpc_handlers((self,))
         mask = os.umask(_PRIVATE)
@@ -59,11 +55,11 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
-        """Takes every method: on the wire all kinds of calls are alike."""
-        handler: Any = partial(self._pass_on, handler_call_details.method)
+        """Handle every method as a bidirectional stream, since all are alike on the wire."""
+        handler: Any = partial(self._forward, handler_call_details.method)
         return grpc.stream_stream_rpc_method_handler(handler)
 
-    async def _pass_on(
+    async def _forward(
         self, method: str, requests: AsyncIterator[bytes], context: Any
     ) -> AsyncGenerator[bytes, None]:
         try:
@@ -77,14 +73,14 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
                 channel.used_s = time.monotonic()
                 yield message
         except grpc.aio.AioRpcError as error:
-            # It may have been carried out: only the client knows what may be repeated.
+            # The call may have taken effect, and only the client knows if a retry is safe.
             self._transport.failure(channel, error)
             trailing: Any = error.trailing_metadata()
             await context.abort(error.code(), error.details(), tuple(trailing))
 
     async def _connected(self) -> AsyncNodeChannel:
-        """The channel to the node in use, or to the next one that answers; FailedAttempt."""
-        give_up_at_s = time.monotonic() + _PATIENCE_S
+        """Return the channel to the current node or the next reachable one; else FailedAttempt."""
+        give_up_at_s = time.monotonic() + _CONNECT_WAIT_S
         while True:
             channel = self._transport.channel(self._endpoints[0])
             if channel.is_connected(time.monotonic()):

@@ -1,27 +1,25 @@
-"""Maps a node's reasons and gRPC's codes to errors."""
+"""Maps the server's error reasons and gRPC status codes to SDK errors."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
 from statehouse_proto.v2 import common_pb2 as common
+from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
 from statehouse import errors
 from statehouse._transport.failure import Certainty, FailedAttempt
-
-if TYPE_CHECKING:
-    from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
 DETAILS_KEY: Final = "statehouse-error-bin"
 """Name of the trailing metadata that carries a serialized ErrorDetails."""
 
 
 @dataclass(frozen=True, slots=True)
-class Meaning:
-    """What one reason or code means to the caller."""
+class ErrorMapping:
+    """The error for a reason or status code, and whether the call can be retried."""
 
     error: type[errors.StatehouseError]
     retry: bool
@@ -32,66 +30,70 @@ _NO = Certainty.NONE
 _ATTEMPT = Certainty.ATTEMPT
 _OPERATION = Certainty.OPERATION
 
-REASONS: Final[dict[int, Meaning]] = {
-    common.REASON_INVALID_ARGUMENT: Meaning(errors.InvalidRequestError, False, _ATTEMPT),
-    common.REASON_TOO_LARGE: Meaning(errors.TooLargeError, False, _ATTEMPT),
-    common.REASON_NOT_LEADER: Meaning(errors.NoLeaderError, True, _ATTEMPT),
-    common.REASON_NO_LEADER: Meaning(errors.NoLeaderError, True, _ATTEMPT),
+REASONS: Final[dict[int, ErrorMapping]] = {
+    common.REASON_INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
+    common.REASON_TOO_LARGE: ErrorMapping(errors.TooLargeError, False, _ATTEMPT),
+    common.REASON_NOT_LEADER: ErrorMapping(errors.NoLeaderError, True, _ATTEMPT),
+    common.REASON_NO_LEADER: ErrorMapping(errors.NoLeaderError, True, _ATTEMPT),
     # A conflict leaves a receipt, so that no late duplicate of the op id can commit after it.
-    common.REASON_CONFLICT: Meaning(errors.ConflictError, False, _OPERATION),
-    common.REASON_OP_ID_REUSED: Meaning(errors.ProtocolError, False, _ATTEMPT),
-    common.REASON_OP_ID_EXPIRED: Meaning(errors.OutcomeUnknownError, False, _ATTEMPT),
-    common.REASON_OUTCOME_UNKNOWN: Meaning(errors.OutcomeUnknownError, True, _NO),
-    common.REASON_OVERLOADED: Meaning(errors.OverloadedError, True, _ATTEMPT),
-    common.REASON_STORAGE_FULL: Meaning(errors.StorageFullError, False, _ATTEMPT),
-    common.REASON_SHUTTING_DOWN: Meaning(errors.UnavailableError, True, _ATTEMPT),
-    common.REASON_REMOVED: Meaning(errors.UnavailableError, True, _ATTEMPT),
-    common.REASON_MEMBERSHIP_BUSY: Meaning(errors.MembershipError, False, _ATTEMPT),
-    common.REASON_MEMBERSHIP_REFUSED: Meaning(errors.MembershipError, False, _ATTEMPT),
-    common.REASON_TRANSACTION_NOT_FOUND: Meaning(errors.NotFoundError, False, _ATTEMPT),
-    common.REASON_TRANSACTION_EXPIRED: Meaning(errors.TransactionExpiredError, False, _ATTEMPT),
-    common.REASON_TRANSACTION_FINISHED: Meaning(errors.TransactionFinishedError, False, _ATTEMPT),
-    common.REASON_DEADLINE_EXCEEDED: Meaning(errors.DeadlineExceededError, True, _NO),
-    common.REASON_INTERNAL: Meaning(errors.ServerError, False, _NO),
-    common.REASON_NOT_READY: Meaning(errors.UnavailableError, True, _ATTEMPT),
-    # Of a commit, these leave a receipt as a conflict does; of a read, nothing is in doubt.
-    common.REASON_FUTURE_POINT: Meaning(errors.PointOutOfRangeError, False, _OPERATION),
-    common.REASON_LABEL_NOT_FOUND: Meaning(errors.LabelNotFoundError, False, _OPERATION),
-    common.REASON_AGENT_NOT_FOUND: Meaning(errors.AgentNotFoundError, False, _OPERATION),
-    common.REASON_AGENT_EXISTS: Meaning(errors.AgentExistsError, False, _OPERATION),
-    common.REASON_LEASE_HELD: Meaning(errors.LeaseHeldError, False, _OPERATION),
-    common.REASON_LEASE_LOST: Meaning(errors.LeaseLostError, False, _OPERATION),
-    common.REASON_STALE_OWNER: Meaning(errors.StaleOwnerError, False, _OPERATION),
-    common.REASON_NOT_A_NUMBER: Meaning(errors.NotAnIntegerError, False, _OPERATION),
-    common.REASON_BEFORE_BEGINNING: Meaning(errors.PointOutOfRangeError, False, _ATTEMPT),
-    common.REASON_UPGRADE_NEEDED: Meaning(errors.UpgradeNeededError, False, _ATTEMPT),
-    common.REASON_TRIMMED: Meaning(errors.TrimmedError, False, _OPERATION),
-    common.REASON_REWRITTEN: Meaning(errors.HistoryRewrittenError, False, _ATTEMPT),
-    common.REASON_NOT_AUTHENTICATED: Meaning(errors.NotAuthenticatedError, False, _ATTEMPT),
-    common.REASON_NOT_PERMITTED: Meaning(errors.PermissionDeniedError, False, _ATTEMPT),
+    common.REASON_CONFLICT: ErrorMapping(errors.ConflictError, False, _OPERATION),
+    common.REASON_OP_ID_REUSED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
+    common.REASON_OP_ID_EXPIRED: ErrorMapping(errors.OutcomeUnknownError, False, _ATTEMPT),
+    common.REASON_OUTCOME_UNKNOWN: ErrorMapping(errors.OutcomeUnknownError, True, _NO),
+    common.REASON_OVERLOADED: ErrorMapping(errors.OverloadedError, True, _ATTEMPT),
+    common.REASON_STORAGE_FULL: ErrorMapping(errors.StorageFullError, False, _ATTEMPT),
+    common.REASON_SHUTTING_DOWN: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
+    common.REASON_REMOVED: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
+    common.REASON_MEMBERSHIP_BUSY: ErrorMapping(errors.MembershipError, False, _ATTEMPT),
+    common.REASON_MEMBERSHIP_REFUSED: ErrorMapping(errors.MembershipError, False, _ATTEMPT),
+    common.REASON_TRANSACTION_NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _ATTEMPT),
+    common.REASON_TRANSACTION_EXPIRED: ErrorMapping(
+        errors.TransactionExpiredError, False, _ATTEMPT
+    ),
+    common.REASON_TRANSACTION_FINISHED: ErrorMapping(
+        errors.TransactionFinishedError, False, _ATTEMPT
+    ),
+    common.REASON_DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _NO),
+    common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _NO),
+    common.REASON_NOT_READY: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
+    # For a commit, these leave a receipt like a conflict. A read has no effect anyway.
+    common.REASON_FUTURE_POINT: ErrorMapping(errors.PointOutOfRangeError, False, _OPERATION),
+    common.REASON_LABEL_NOT_FOUND: ErrorMapping(errors.LabelNotFoundError, False, _OPERATION),
+    common.REASON_AGENT_NOT_FOUND: ErrorMapping(errors.AgentNotFoundError, False, _OPERATION),
+    common.REASON_AGENT_EXISTS: ErrorMapping(errors.AgentExistsError, False, _OPERATION),
+    common.REASON_LEASE_HELD: ErrorMapping(errors.LeaseHeldError, False, _OPERATION),
+    common.REASON_LEASE_LOST: ErrorMapping(errors.LeaseLostError, False, _OPERATION),
+    common.REASON_STALE_OWNER: ErrorMapping(errors.StaleOwnerError, False, _OPERATION),
+    common.REASON_NOT_A_NUMBER: ErrorMapping(errors.NotAnIntegerError, False, _OPERATION),
+    common.REASON_BEFORE_BEGINNING: ErrorMapping(errors.PointOutOfRangeError, False, _ATTEMPT),
+    common.REASON_UPGRADE_NEEDED: ErrorMapping(errors.UpgradeNeededError, False, _ATTEMPT),
+    common.REASON_TRIMMED: ErrorMapping(errors.TrimmedError, False, _OPERATION),
+    common.REASON_REWRITTEN: ErrorMapping(errors.HistoryRewrittenError, False, _ATTEMPT),
+    common.REASON_NOT_AUTHENTICATED: ErrorMapping(errors.NotAuthenticatedError, False, _ATTEMPT),
+    common.REASON_NOT_PERMITTED: ErrorMapping(errors.PermissionDeniedError, False, _ATTEMPT),
 }
 
-_OP_ID_USELESS: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
+_NEEDS_NEW_OP_ID: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
 
-CODES: Final[dict[grpc.StatusCode, Meaning]] = {
-    grpc.StatusCode.OK: Meaning(errors.ProtocolError, False, _NO),
-    grpc.StatusCode.CANCELLED: Meaning(errors.UnavailableError, True, _NO),
-    grpc.StatusCode.UNKNOWN: Meaning(errors.ServerError, False, _NO),
-    grpc.StatusCode.INVALID_ARGUMENT: Meaning(errors.InvalidRequestError, False, _ATTEMPT),
-    grpc.StatusCode.DEADLINE_EXCEEDED: Meaning(errors.DeadlineExceededError, True, _NO),
-    grpc.StatusCode.NOT_FOUND: Meaning(errors.NotFoundError, False, _ATTEMPT),
-    grpc.StatusCode.ALREADY_EXISTS: Meaning(errors.ProtocolError, False, _NO),
-    grpc.StatusCode.PERMISSION_DENIED: Meaning(errors.PermissionDeniedError, False, _ATTEMPT),
-    grpc.StatusCode.UNAUTHENTICATED: Meaning(errors.NotAuthenticatedError, False, _ATTEMPT),
-    grpc.StatusCode.RESOURCE_EXHAUSTED: Meaning(errors.OverloadedError, True, _NO),
-    grpc.StatusCode.FAILED_PRECONDITION: Meaning(errors.ProtocolError, False, _NO),
-    grpc.StatusCode.ABORTED: Meaning(errors.UnavailableError, True, _NO),
-    grpc.StatusCode.OUT_OF_RANGE: Meaning(errors.InvalidRequestError, False, _ATTEMPT),
-    grpc.StatusCode.UNIMPLEMENTED: Meaning(errors.ProtocolError, False, _ATTEMPT),
-    # gRPC itself says INTERNAL when a connection breaks in the middle of an answer.
-    grpc.StatusCode.INTERNAL: Meaning(errors.ServerError, True, _NO),
-    grpc.StatusCode.UNAVAILABLE: Meaning(errors.UnavailableError, True, _NO),
-    grpc.StatusCode.DATA_LOSS: Meaning(errors.ServerError, False, _NO),
+CODES: Final[dict[grpc.StatusCode, ErrorMapping]] = {
+    grpc.StatusCode.OK: ErrorMapping(errors.ProtocolError, False, _NO),
+    grpc.StatusCode.CANCELLED: ErrorMapping(errors.UnavailableError, True, _NO),
+    grpc.StatusCode.UNKNOWN: ErrorMapping(errors.ServerError, False, _NO),
+    grpc.StatusCode.INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
+    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _NO),
+    grpc.StatusCode.NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _ATTEMPT),
+    grpc.StatusCode.ALREADY_EXISTS: ErrorMapping(errors.ProtocolError, False, _NO),
+    grpc.StatusCode.PERMISSION_DENIED: ErrorMapping(errors.PermissionDeniedError, False, _ATTEMPT),
+    grpc.StatusCode.UNAUTHENTICATED: ErrorMapping(errors.NotAuthenticatedError, False, _ATTEMPT),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: ErrorMapping(errors.OverloadedError, True, _NO),
+    grpc.StatusCode.FAILED_PRECONDITION: ErrorMapping(errors.ProtocolError, False, _NO),
+    grpc.StatusCode.ABORTED: ErrorMapping(errors.UnavailableError, True, _NO),
+    grpc.StatusCode.OUT_OF_RANGE: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
+    grpc.StatusCode.UNIMPLEMENTED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
+    # gRPC itself reports INTERNAL when a connection breaks in the middle of a response.
+    grpc.StatusCode.INTERNAL: ErrorMapping(errors.ServerError, True, _NO),
+    grpc.StatusCode.UNAVAILABLE: ErrorMapping(errors.UnavailableError, True, _NO),
+    grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _NO),
 }
 
 _CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}
@@ -103,7 +105,7 @@ _BROKEN = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
 
 
 _SILENT: Final = "before receiving SETTINGS frame"
-"""gRPC's text for a node that takes connections, but is suspended or too busy to greet."""
+"""gRPC's message when a node accepts a connection but never completes the HTTP/2 handshake."""
 
 _ADVICE: Final = {
     _SILENT: "it accepts connections but does not respond: is the node suspended, "
@@ -117,13 +119,13 @@ _ADVICE: Final = {
     "Socket closed": "it closed the connection: is this its client port, not its peer port? "
     "Are the credentials missing, wrong or expired? Their file shows the expiry date",
 }
-"""What helps, by a part of gRPC's text."""
+"""Advice for the user, by a substring of gRPC's error message."""
 
 
 def not_connected(address: str, details: str = "", *, timed_out: bool = False) -> FailedAttempt:
-    """No connection could be made in time, so nothing was sent; `details` is gRPC's reason."""
-    unknown = "is statehoused running there, and is STATEHOUSE_URL correct?"
-    advice = next((advice for part, advice in _ADVICE.items() if part in details), unknown)
+    """Connecting failed, so nothing was sent. `details` is gRPC's message."""
+    default = "is statehoused running there, and is STATEHOUSE_URL correct?"
+    advice = next((advice for part, advice in _ADVICE.items() if part in details), default)
     error = errors.ConnectionError(f"no connection to {address}; {advice}")
     return FailedAttempt(
         error,
@@ -138,14 +140,14 @@ def not_connected(address: str, details: str = "", *, timed_out: bool = False) -
 def other_cluster(
     address: str, status: StatusResponse, first_address: str, expected: str
 ) -> FailedAttempt:
-    """The node belongs to another cluster than the one this client began with."""
+    """The node does not belong to the cluster that this client first connected to."""
     origin = status.restored_from, status.restored_at
-    known = "their common history is unknown"
+    history = "their common history is unknown"
     if status.restored_from == expected:
-        known = f"it has the commits up to {status.restored_at}, and reuses later commit numbers"
+        history = f"it has the commits up to {status.restored_at}, and reuses later commit numbers"
     error = errors.HistoryReplacedError(
         f"{address} belongs to cluster {status.cluster_id} now, but this client first connected"
-        f" to {expected} at {first_address}: {known}; to use the new cluster, create a new client"
+        f" to {expected} at {first_address}: {history}; to use the new cluster, create a new client"
         f" and reread the state you depend on; otherwise remove {address} from STATEHOUSE_URL",
         *origin,
     )
@@ -159,13 +161,13 @@ def timed_out(address: str) -> FailedAttempt:
 
 
 def stream_ended(address: str) -> FailedAttempt:
-    """The node closed a stream, as it does when it stops; a call that it carried may be done."""
+    """The node closed a stream, as it does at shutdown. Calls on it may have taken effect."""
     error = errors.UnavailableError(f"{address} ended the stream")
     return FailedAttempt(error, True, Certainty.NONE, broken=True)
 
 
 def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
-    """A status came from a follower, and only the leader's will do."""
+    """A follower returned the status, but the leader's is required."""
     error = errors.UnavailableError(f"{address} is not the leader")
     return FailedAttempt(
         error,
@@ -177,13 +179,13 @@ def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
 
 
 def credentials_changed() -> FailedAttempt:
-    """This client closed the connection, for its credentials have changed twice meanwhile."""
+    """The client closed the connection because its credentials changed twice during the call."""
     error = errors.UnavailableError("the connection was replaced to use new credentials")
     return FailedAttempt(error, True, Certainty.NONE)
 
 
 def exchange_failure(details: common.ErrorDetails, code_number: int, address: str) -> FailedAttempt:
-    """A node refused one call of an exchange."""
+    """Translate the error reply to one call of an exchange."""
     if details.reason in REASONS:
         return refusal_from_details(details, address)
     code = _CODES_BY_NUMBER.get(code_number, grpc.StatusCode.UNKNOWN)
@@ -191,7 +193,7 @@ def exchange_failure(details: common.ErrorDetails, code_number: int, address: st
 
 
 def rpc_failure(error: grpc.RpcError, address: str) -> FailedAttempt:
-    """gRPC reports that a call to this address failed."""
+    """Translate a gRPC error from a call to this address."""
     code = error.code() if isinstance(error, _STATUS_ERRORS) else grpc.StatusCode.UNKNOWN
     details = _details_from(error)
     if details is not None and details.reason in REASONS:
@@ -202,63 +204,63 @@ def rpc_failure(error: grpc.RpcError, address: str) -> FailedAttempt:
 
 
 def details_of(error: grpc.RpcError) -> str:
-    """gRPC's own text."""
+    """Return gRPC's own error message."""
     return str(error.details() if isinstance(error, _STATUS_ERRORS) else error)
 
 
 def _failure_from_code(code: grpc.StatusCode, details: str, address: str) -> FailedAttempt:
-    meaning = CODES[code]
-    # gRPC's own text helps only those who debug gRPC: one line of it is enough.
+    mapping = CODES[code]
+    # gRPC's message is mostly useful for debugging gRPC, so keep one line.
     text = " ".join(details.split())
-    cause = meaning.error(f"{address} answered {code.name}: {text:.200}")
-    return FailedAttempt(cause, meaning.retry, meaning.certainty, broken=code in _BROKEN)
+    cause = mapping.error(f"{address} answered {code.name}: {text:.200}")
+    return FailedAttempt(cause, mapping.retry, mapping.certainty, broken=code in _BROKEN)
 
 
 def refusal_from_details(details: common.ErrorDetails, address: str) -> FailedAttempt:
-    """A node refused the call for one of REASONS."""
-    meaning = REASONS[details.reason]
+    """Translate a rejection with one of REASONS."""
+    mapping = REASONS[details.reason]
     return FailedAttempt(
-        error=_error_from_details(meaning.error, details, address),
-        retry=meaning.retry,
-        certainty=meaning.certainty,
+        error=_error_from_details(mapping.error, details, address),
+        retry=mapping.retry,
+        certainty=mapping.certainty,
         leader_address=details.leader.address,
         leader_term=details.leader.term,
-        needs_new_op_id=details.reason in _OP_ID_USELESS,
+        needs_new_op_id=details.reason in _NEEDS_NEW_OP_ID,
     )
 
 
 def _error_from_details(
-    kind: type[errors.StatehouseError], details: common.ErrorDetails, address: str
+    error_type: type[errors.StatehouseError], details: common.ErrorDetails, address: str
 ) -> errors.StatehouseError:
     name = common.Reason.Name(details.reason).removeprefix("REASON_").lower().replace("_", " ")
     message = details.message or name
-    if kind is errors.ConflictError:
+    if error_type is errors.ConflictError:
         conflicts = tuple(_conflict(conflict) for conflict in details.conflicts)
         listed = "; ".join(str(conflict) for conflict in conflicts[:8])
         more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
         return errors.ConflictError(
             f"nothing was committed, read again and retry: {listed or message}{more}", conflicts
         )
-    if kind is errors.TooLargeError:
+    if error_type is errors.TooLargeError:
         limit = details.limit
         return errors.TooLargeError(message, limit.name, limit.maximum, limit.actual)
-    if kind is errors.PermissionDeniedError:
+    if error_type is errors.PermissionDeniedError:
         denied = details.denied
         return errors.PermissionDeniedError(message, denied.user, denied.verb, denied.scope)
-    if kind is errors.TrimmedError:
+    if error_type is errors.TrimmedError:
         return errors.TrimmedError(message, details.earliest)
-    if kind is errors.HistoryRewrittenError:
+    if error_type is errors.HistoryRewrittenError:
         return errors.HistoryRewrittenError(f"{address}: {message}", details.earliest)
-    if kind is errors.NotAnIntegerError and details.conflicts:
-        there = details.conflicts[0]
-        return errors.NotAnIntegerError(message, there.agent_id, there.key, there.holds)
-    if kind is errors.OverloadedError:
+    if error_type is errors.NotAnIntegerError and details.conflicts:
+        conflict = details.conflicts[0]
+        return errors.NotAnIntegerError(message, conflict.agent_id, conflict.key, conflict.holds)
+    if error_type is errors.OverloadedError:
         quota = details.limit
         wait_s = details.retry_after_ms / 1000
         return errors.OverloadedError(f"{address}: {message}", quota.name, quota.maximum, wait_s)
-    if issubclass(kind, errors.UnavailableError | errors.ServerError):
-        return kind(f"{address}: {message}")
-    return kind(message)
+    if issubclass(error_type, errors.UnavailableError | errors.ServerError):
+        return error_type(f"{address}: {message}")
+    return error_type(message)
 
 
 def _conflict(conflict: common.Conflict) -> errors.Conflict:

@@ -1,1 +1,1 @@
-"""Converts between Python and protobuf: checked requests out, results in. Pure."""
+"""Converts between Python and protobuf: validates requests and decodes responses. No I/O."""

@@ -1,40 +1,36 @@
-"""Encodes a CommitRequest field by field, while the transaction is filled."""
+"""Encodes a CommitRequest incrementally, as operations are added to a transaction."""
 
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
 from statehouse._wire.requests import checked_name
+from statehouse.models.leases import HeldLease
+from statehouse.values import Encoded
 
-if TYPE_CHECKING:
-    from statehouse.models.leases import HeldLease
-    from statehouse.values import Encoded
-
-
-# The tag of a field is its number and its type: 0 a varint, 2 bytes with their length before.
+# A protobuf tag is the field number and the wire type: 0 is a varint, 2 is length-delimited.
 OP_ID, OPERATION, _PRECONDITION, METADATA, _TXN_ID, RANGE = (
     bytes([number << 3 | 2]) for number in range(1, 7)
 )
 TXN_ID = _TXN_ID + varint(32)
-"""With the length, for all ids of transactions have 32 characters."""
+"""Includes the length, because every transaction id has 32 characters."""
 
 
 def place(namespace: str, agent_id: str, key: str) -> bytes:
-    """The three names of a key: the first fields of an operation, a precondition and a get."""
+    """Encode a key's address, which is the prefix of an operation, a precondition and a get."""
     try:
         return _place(namespace, agent_id, key)
     except TypeError:
-        # Not hashable, so not a string: the checks say which one.
+        # An unhashable argument is not a string. Validation reports which one it is.
         for what, name in {"namespace": namespace, "agent_id": agent_id, "key": key}.items():
             checked_name(name, what)
         raise
 
 
-# Programs use the same names again and again: check and encode each once.
+# Applications reuse the same names, so validate and encode each only once.
 @lru_cache(maxsize=2048)
 def _place(namespace: str, agent_id: str, key: str) -> bytes:
     return _agent(namespace, agent_id) + field(b"\x1a", checked_name(key, "key").encode())
@@ -42,12 +38,12 @@ def _place(namespace: str, agent_id: str, key: str) -> bytes:
 
 @lru_cache(maxsize=512)
 def _agent(namespace: str, agent_id: str) -> bytes:
-    inside = field(b"\x0a", checked_name(namespace, "namespace").encode())
-    return inside + field(b"\x12", checked_name(agent_id, "agent_id").encode())
+    inner = field(b"\x0a", checked_name(namespace, "namespace").encode())
+    return inner + field(b"\x12", checked_name(agent_id, "agent_id").encode())
 
 
 def operation(place: bytes, value: Encoded | None, ttl_us: int = 0, action: int = 0) -> bytes:
-    """A write, or (None) a delete, as a field of the request."""
+    """Encode a write, or a delete if the value is None, as a field of the request."""
     if value is None:
         return field(OPERATION, place)
     if ttl_us:
@@ -57,35 +53,35 @@ def operation(place: bytes, value: Encoded | None, ttl_us: int = 0, action: int 
         place += b"\x30" + varint(action)
     data, is_json = value
     size = varint(len(data))
-    inside = 1 + len(size) + len(data)
-    whole = varint(inside)
-    length = varint(len(place) + 1 + len(whole) + inside)
+    inner = 1 + len(size) + len(data)
+    value_size = varint(inner)
+    length = varint(len(place) + 1 + len(value_size) + inner)
     kind = b"\x0a" if is_json else b"\x12"
-    return b"".join((OPERATION, length, place, b"\x22", whole, kind, size, data))
+    return b"".join((OPERATION, length, place, b"\x22", value_size, kind, size, data))
 
 
 def expects_version(place: bytes, version: int) -> bytes:
-    """A precondition: the key has this version."""
+    """Encode the precondition that the key has this version."""
     return field(_PRECONDITION, place + b"\x20" + varint(version))
 
 
 def expects_absent(place: bytes) -> bytes:
-    """A precondition: the key holds no value."""
+    """Encode the precondition that the key has no value."""
     return field(_PRECONDITION, place + b"\x28\x01")
 
 
 def expects_unchanged_since(place: bytes, commit_ts: int) -> bytes:
-    """A precondition: no later commit touched the key."""
+    """Encode the precondition that no later commit wrote the key."""
     return field(_PRECONDITION, place + b"\x30" + varint(commit_ts))
 
 
 def earliest_read(commit_ts: int) -> bytes:
-    """The `read_at` field of the request."""
+    """Encode the `read_at` field of the request."""
     return b"\x38" + varint(commit_ts)
 
 
 def expects_lease(lease: HeldLease) -> bytes:
-    """A precondition: this lease still lasts."""
+    """Encode the precondition that the lease is still held."""
     message = state.Precondition(
         namespace=lease.namespace,
         agent_id=lease.agent_id,
@@ -96,17 +92,17 @@ def expects_lease(lease: HeldLease) -> bytes:
 
 
 def renewal(lease: HeldLease, token: int) -> bytes:
-    """An operation that lets the lease go on that this commit_ts began; nothing goes beside it."""
+    """Encode the renewal of the lease acquired at commit `token`. It must be the only operation."""
     mark = state.Mark(lease=state.LeaseMark(name=lease.name, renew=token))
     message = state.Operation(namespace=lease.namespace, agent_id=lease.agent_id, mark=mark)
     return field(OPERATION, message.SerializeToString())
 
 
 def read_at(commit_ts: int) -> bytes:
-    """The point of a GetRequest, to follow the place."""
+    """Encode the point of a GetRequest, to be appended to the key's address."""
     return field(b"\x22", b"\x08" + varint(commit_ts))
 
 
 def field(tag: bytes, data: bytes) -> bytes:
-    """A field: its tag, its length, its bytes."""
+    """Encode a length-delimited field."""
     return b"".join((tag, varint(len(data)), data))

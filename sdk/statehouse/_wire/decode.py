@@ -1,11 +1,13 @@
-"""Converts responses to the types that users get."""
+"""Converts protobuf responses to the public models."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
+from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
 from statehouse import values
 from statehouse.models import (
@@ -20,16 +22,16 @@ from statehouse.models import (
 )
 from statehouse.models.auth import RevocationChange
 from statehouse.models.diff import Diff, KeyChange, same
-from statehouse.models.events import ACTIONS, CHANGE_TYPES, Metadata, Operation, Proof, ReplayEvent
+from statehouse.models.events import (
+    ACTIONS,
+    CHANGE_TYPES,
+    Metadata,
+    Operation,
+    Proof,
+    ReplayEvent,
+    SystemChange,
+)
 from statehouse.models.state import Model, StateResult, datetime_of_us
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
-
-    from statehouse.models.events import SystemChange
-
 
 WIRE_NAMES: Final = {
     "certificate_expires_at": "certificate_ends_at",
@@ -48,12 +50,12 @@ ModelT = TypeVar("ModelT", bound=Model)
 
 
 def value_of(message: common_pb2.Value) -> values.StateValue:
-    """A value as it is read; an empty message is a delete's None."""
-    # Reading a field costs less than asking which one is set, and few values are empty.
+    """Decode a value. An empty message, as in a delete, is None."""
+    # Reading a field is cheaper than WhichOneof, and few values are empty.
     text = message.json
     if text:
         return values.decode(text, True)
-    # No JSON text is empty: an explanation leaves out values in this way.
+    # JSON text is never empty, so an explanation uses empty text for omitted values.
     return message.raw or _rare_value_of(message)
 
 
@@ -61,12 +63,14 @@ def _rare_value_of(message: common_pb2.Value) -> values.StateValue:
     kind = message.WhichOneof("kind")
     if kind != "preview":
         return b"" if kind == "raw" else None
-    cut = message.preview
-    return values.Preview(cut.start.decode() if cut.json else cut.start, cut.size_bytes)
+    preview = message.preview
+    return values.Preview(
+        preview.start.decode() if preview.json else preview.start, preview.size_bytes
+    )
 
 
 def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateResult:
-    """A record as a result; `key` is used if the record does not name it."""
+    """Decode a record. `key` is used if the record does not include its key."""
     return StateResult(
         value=value_of(record.value) if record.exists else None,
         version=record.version,
@@ -81,7 +85,7 @@ def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateR
 
 
 def metadata_of(message: state_pb2.Metadata) -> Metadata:
-    """Metadata as it is read."""
+    """Decode a transaction's metadata."""
     # Most are empty, and testing for that costs much less than copying.
     causes, extra = message.caused_by, message.extra
     return Metadata(
@@ -97,7 +101,7 @@ def metadata_of(message: state_pb2.Metadata) -> Metadata:
 def event_of(
     event: state_pb2.Event, namespace: str, agent_id: str, with_proof: bool = False
 ) -> ReplayEvent:
-    """An event of a replay of this scope."""
+    """Decode an event of a replay with this scope."""
     return ReplayEvent(
         event.txn_id,
         event.commit_ts,
@@ -113,13 +117,13 @@ def event_of(
 
 
 def add_context(
-    shown: ReplayEvent, event: state_pb2.Event, *, with_reads: bool, with_before: bool
+    decoded: ReplayEvent, event: state_pb2.Event, *, with_reads: bool, with_before: bool
 ) -> None:
-    """Adds what a replay was asked to tell besides."""
+    """Add the read set or the previous values, if the replay requested them."""
     if with_reads:
-        shown.reads, shown.ranges = as_read(event.reads), as_read(event.ranges)
+        decoded.reads, decoded.ranges = as_read(event.reads), as_read(event.ranges)
     if with_before:
-        for operation, message in zip(shown.operations, event.operations, strict=True):
+        for operation, message in zip(decoded.operations, event.operations, strict=True):
             if operation.mark is None:
                 operation.before = result_of(message.before, event.commit_ts)
 
@@ -133,7 +137,7 @@ def _proof_of(event: state_pb2.Event) -> Proof:
 
 
 def operation_of(operation: state_pb2.EventOperation) -> Operation:
-    """An operation of an event."""
+    """Decode one operation of an event."""
     value, deleted, mark, erased, trimmed = None, False, None, False, False
     key, agent_id, version = operation.key, operation.agent_id, operation.version
     if operation.HasField("value"):
@@ -147,64 +151,64 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
     return Operation(key, value, version, deleted, *scope, mark, None, erased, trimmed, action)
 
 
-def facts_of(kind: type[ModelT], *messages: Any, **facts: Any) -> ModelT:
-    """A model of these facts and, for its other fields, of the first message that has each."""
+def to_model(kind: type[ModelT], *messages: Any, **fields: Any) -> ModelT:
+    """Build a model from `fields`, taking each other field from the first message that has it."""
     for name, index, field in _fields_of(kind.__slots__, *map(type, messages)):
-        if name not in facts:
-            fact = getattr(messages[index], field)
+        if name not in fields:
+            value = getattr(messages[index], field)
             if field == WIRE_NAMES.get(name, name):
-                facts[name] = as_read(fact)
+                fields[name] = as_read(value)
             else:
-                facts[name] = datetime_of_us(fact) if fact else None
-    return kind(**facts)
+                fields[name] = datetime_of_us(value) if value else None
+    return kind(**fields)
 
 
 @cache
 def _fields_of(names: tuple[str, ...], *messages: type[Message]) -> list[tuple[str, int, str]]:
-    """Each name with the place of the message that has it, and its name there; times end in _us."""
-    found: list[tuple[str, int, str]] = []
+    """Map model fields to a message index and a wire name. Timestamp fields end in `_us`."""
+    sources: list[tuple[str, int, str]] = []
     for name in names:
         wire_name = WIRE_NAMES.get(name, name)
-        places = [
+        candidates = [
             (name, index, field)
             for index, message in enumerate(messages)
             for field in (wire_name, f"{wire_name}_us")
             if field in message.DESCRIPTOR.fields_by_name
         ]
-        found += places[:1]
-    return found
+        sources += candidates[:1]
+    return sources
 
 
-def as_read(fact: Any) -> Any:
-    """What a field of a message holds, as users get it: messages as models, lists as tuples."""
-    if type(fact) in _PLAIN:
-        return fact
-    if isinstance(fact, Message):
-        return _MODELS[type(fact).__name__](fact)
-    return tuple(map(as_read, fact))
+def as_read(value: Any) -> Any:
+    """Decode a field's value: messages become models, and lists become tuples."""
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, Message):
+        return _MODELS[type(value).__name__](value)
+    return tuple(map(as_read, value))
 
 
 def mark_of(message: state_pb2.Mark) -> SystemChange:
-    """A mark as it is read."""
+    """Decode a system record."""
     kind: Any = message.WhichOneof("mark") or "label"
     renamed = {"position": message.cursor.through} if kind == "cursor" else {}
-    return facts_of(CHANGE_TYPES[kind], getattr(message, kind), **renamed)
+    return to_model(CHANGE_TYPES[kind], getattr(message, kind), **renamed)
 
 
 def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeStatus:
-    """The status of the node at this address."""
-    return facts_of(cluster.NodeStatus, status, address=address, role=_enum_word(status, "role"))
+    """Decode the status of the node at this address."""
+    return to_model(cluster.NodeStatus, status, address=address, role=_enum_word(status, "role"))
 
 
 def progress_of(progress: cluster_pb2.AddMemberResponse) -> cluster.AddProgress:
-    """One step of adding a member."""
+    """Decode one progress report of adding a member."""
     phase = _enum_word(progress, "phase")
     member = as_read(progress.member) if progress.HasField("member") else None
-    return facts_of(cluster.AddProgress, progress, phase=phase, member=member)
+    return to_model(cluster.AddProgress, progress, phase=phase, member=member)
 
 
 def _enum_word(message: Message, field: str) -> str:
-    """``ROLE_LEADER`` -> ``leader``; a number of a newer server stays a number."""
+    """Convert `ROLE_LEADER` to `leader`. An unknown number from a newer server stays a number."""
     number, kind = getattr(message, field), message.DESCRIPTOR.fields_by_name[field].enum_type
     if kind is None or number not in kind.values_by_number:
         return str(number)
@@ -213,22 +217,24 @@ def _enum_word(message: Message, field: str) -> str:
 
 def _blame_of(message: history_pb2.KeyBlame) -> history.KeyBlame:
     last = as_read(message.last)
-    return history.KeyBlame(last.key, last, {one.field: as_read(one) for one in message.fields})
+    return history.KeyBlame(
+        last.key, last, {blame.field: as_read(blame) for blame in message.fields}
+    )
 
 
 def _explained_of(message: history_pb2.ExplainedCommit) -> explanation.ExplainedCommit:
     event = message.event
     is_trimmed = event.trimmed_from > 0
-    return facts_of(explanation.ExplainedCommit, message, event, trimmed=is_trimmed)
+    return to_model(explanation.ExplainedCommit, message, event, trimmed=is_trimmed)
 
 
 def _label_of(message: history_pb2.Label) -> history.Label:
-    return facts_of(history.Label, message, set_at_time=datetime_of_us(message.set_at_us))
+    return to_model(history.Label, message, set_at_time=datetime_of_us(message.set_at_us))
 
 
 _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     **{
-        kind.__name__: partial(facts_of, kind)
+        kind.__name__: partial(to_model, kind)
         for kind in (
             auth.AccessToken,
             auth.Grant,
@@ -243,32 +249,32 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
             activity.RecentRun,
         )
     },
-    "Agent": lambda one: one.agent_id,
-    "AccessRole": lambda one: facts_of(auth.Role, one, one.role),
-    "AccessUser": lambda one: facts_of(auth.User, one, one.user),
-    "BanMark": partial(facts_of, RevocationChange),
-    "Cursor": lambda one: facts_of(history.Cursor, one, position=one.through),
+    "Agent": lambda message: message.agent_id,
+    "AccessRole": lambda message: to_model(auth.Role, message, message.role),
+    "AccessUser": lambda message: to_model(auth.User, message, message.user),
+    "BanMark": partial(to_model, RevocationChange),
+    "Cursor": lambda message: to_model(history.Cursor, message, position=message.through),
     "Event": lambda event: event_of(event, "", ""),
     "EventOperation": operation_of,
     "ExplainedCommit": _explained_of,
     "KeyBlame": _blame_of,
-    "KeyRange": partial(facts_of, events.ReadRange),
+    "KeyRange": partial(to_model, events.ReadRange),
     "Label": _label_of,
-    "Lease": lambda one: facts_of(leases.LeaseHolder, one, ttl=one.ttl_us / 1e6),
+    "Lease": lambda message: to_model(leases.LeaseHolder, message, ttl=message.ttl_us / 1e6),
     "Metadata": metadata_of,
-    "RuleMark": lambda one: retention.RetentionRule(
-        one.agent_prefix, one.key_prefix, one.versions, one.duration_us / 1e6
+    "RuleMark": lambda message: retention.RetentionRule(
+        message.agent_prefix, message.key_prefix, message.versions, message.duration_us / 1e6
     ),
     "Value": value_of,
-    "VersionedRecord": lambda one: facts_of(history.KeyVersion, one, one.record),
+    "VersionedRecord": lambda message: to_model(history.KeyVersion, message, message.record),
 }
-"""How messages are read, by their names."""
+"""The decoder for each message type, by name."""
 
 
 def explanation_of(
     request: history_pb2.ExplainRequest, responses: list[history_pb2.ExplainResponse]
 ) -> explanation.Explanation:
-    """An explanation from its messages, in which the nearest commits come first."""
+    """Assemble an explanation from its messages, which list the nearest commits first."""
     commits = [as_read(commit) for response in responses for commit in response.commits]
     return explanation.Explanation(
         namespace=request.namespace,
@@ -282,7 +288,7 @@ def explanation_of(
 
 
 def diff_of(request: history_pb2.DiffRequest, responses: list[history_pb2.DiffResponse]) -> Diff:
-    """A diff from its messages; keys whose fields only stand in another order are left out."""
+    """Assemble a diff from its messages, omitting keys that differ only in field order."""
     changes = [
         KeyChange(key.key, _side(key.a, response.a), _side(key.b, response.b))
         for response in responses

@@ -1,11 +1,12 @@
-"""Checks what a user gives before anything is sent, and makes requests of it."""
+"""Validates the user's arguments and builds requests from them."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import history_pb2 as history
@@ -16,16 +17,9 @@ from statehouse._wire.decode import WIRE_NAMES
 from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
-from statehouse.models.events import CursorChange
+from statehouse.models.events import CursorChange, SystemChange
 from statehouse.models.history import Head
-from statehouse.models.state import Get, us_of_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from statehouse.models.events import SystemChange
-    from statehouse.models.state import At, Scan
-
+from statehouse.models.state import At, Get, Scan, us_of_datetime
 
 Request = TypeVar("Request")
 
@@ -34,7 +28,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 
 def checked_text(text: Any, what: str) -> str:
-    """`text` if it is a string that UTF-8 can hold."""
+    """Return `text` if it is a string that can be encoded as UTF-8."""
     if not isinstance(text, str):
         raise InvalidRequestError(f"{what} is {text!r:.60}; it must be a string")
     try:
@@ -45,7 +39,7 @@ def checked_text(text: Any, what: str) -> str:
 
 
 def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
-    """`name` if it can be sent as a namespace, agent id, key or prefix."""
+    """Return `name` if it is a valid namespace, agent id, key or prefix."""
     text = checked_text(name, what)
     if not text and not empty:
         raise InvalidRequestError(f"{what} is empty; pass a non-empty string")
@@ -61,38 +55,38 @@ def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
 
 
 def checked_number(number: Any, what: str) -> int:
-    """`number` if it can be sent as a version, commit_ts or count."""
+    """Return `number` if it is a valid version, commit_ts or count."""
     if not isinstance(number, int) or isinstance(number, bool) or not 0 <= number <= _UINT64_MAX:
         raise InvalidRequestError(f"{what} is {number!r:.60}; it must be a non-negative integer")
     return number
 
 
-def checked_us(given: Any, what: str, least_us: int, most_us: int) -> int:
-    """Microseconds of a duration in seconds, or as a timedelta, within these bounds."""
-    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+def checked_us(duration: Any, what: str, minimum_us: int, maximum_us: int) -> int:
+    """Convert seconds or a timedelta to microseconds, and check the bounds."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise InvalidRequestError(f"{what} is {given!r:.60}; pass seconds or a timedelta")
-    if not least_us / 1e6 <= seconds <= most_us / 1e6:
+        raise InvalidRequestError(f"{what} is {duration!r:.60}; pass seconds or a timedelta")
+    if not minimum_us / 1e6 <= seconds <= maximum_us / 1e6:
         raise InvalidRequestError(
-            f"{what} is {seconds!r:.20} s; it must be between {least_us // 10**6} and"
-            f" {most_us // 10**6:,} s ({most_us // 86_400_000_000:,} d)"
+            f"{what} is {seconds!r:.20} s; it must be between {minimum_us // 10**6} and"
+            f" {maximum_us // 10**6:,} s ({maximum_us // 86_400_000_000:,} d)"
         )
     return round(seconds * 1e6)
 
 
-def checked_wait_s(given: Any, what: str = "timeout") -> float:
+def checked_wait_s(duration: Any, what: str = "timeout") -> float:
     """Validate a timeout given in seconds or as a timedelta; infinity becomes the longest wait."""
-    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     # Written as "not >= 0" so that NaN is rejected too.
     if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not seconds >= 0:
         raise InvalidRequestError(
-            f"{what} is {given!r:.60}; pass seconds or a timedelta, 0 or more"
+            f"{what} is {duration!r:.60}; pass seconds or a timedelta, 0 or more"
         )
     return min(seconds, WAIT_S_MAX)
 
 
 def page(prefix: str, limit: int | None, after: str, reverse: bool) -> state.Page | None:
-    """A part of a list; None: all of it."""
+    """Build the pagination options, or None for the entire list."""
     checked_name(after, "after", empty=True)
     if after and not after.startswith(prefix):
         raise InvalidRequestError(
@@ -107,9 +101,9 @@ def page(prefix: str, limit: int | None, after: str, reverse: bool) -> state.Pag
 
 
 def checked_label(name: Any) -> str:
-    """`name` if a label may have it: a command line must not read it as another kind of point."""
+    """Return `name` if it is a valid label, which the CLI cannot mistake for a number or time."""
     label = checked_name(name, "label")
-    if _reads_as_a_point(label):
+    if _looks_like_a_point(label):
         raise InvalidRequestError(
             f"label {label!r} looks like a commit_ts or a time; pass an int or a datetime for a"
             " point, or choose a label name that contains letters"
@@ -118,7 +112,7 @@ def checked_label(name: Any) -> str:
 
 
 def checked_own_label(name: Any) -> str:
-    """As `checked_label`, for a label that a user sets; merge() reserves some names."""
+    """Like `checked_label`, but also reject the names that merge() reserves."""
     label = checked_label(name)
     if label.startswith((MERGED, MERGED_KEYS)):
         raise InvalidRequestError(
@@ -128,10 +122,10 @@ def checked_own_label(name: Any) -> str:
     return label
 
 
-def _reads_as_a_point(text: str) -> bool:
-    for reads in (int, datetime.fromisoformat):
+def _looks_like_a_point(text: str) -> bool:
+    for parse in (int, datetime.fromisoformat):
         try:
-            reads(text)
+            parse(text)
         except ValueError:
             continue
         return True
@@ -139,7 +133,7 @@ def _reads_as_a_point(text: str) -> bool:
 
 
 def point(at: At | None, what: str = "at") -> common.Point | None:
-    """A point in history; None stays None, "now"."""
+    """Encode a point in history. None, meaning now, stays None."""
     if at is None:
         return None
     if isinstance(at, datetime):
@@ -157,7 +151,7 @@ def point(at: At | None, what: str = "at") -> common.Point | None:
 
 
 def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -> Request:
-    """A request of that kind; each field is checked as its name demands."""
+    """Build a request of the given type, validating each field according to its name."""
     if fields.get("at") is not None and fields.get("version") is not None:
         raise InvalidRequestError("pass at or version, not both")
     if stale:
@@ -176,15 +170,15 @@ def _preview_bytes(number: int | None, what: str) -> int | None:
 
 
 def _keys(keys: Iterable[str], what: str) -> list[str]:
-    """Each key once, in the given order."""
+    """Validate the keys and remove duplicates, preserving their order."""
     if isinstance(keys, str):
         raise InvalidRequestError(f"{what} is the string {keys!r:.60}; pass a list of keys")
-    wanted = list(dict.fromkeys(checked_name(key, "key") for key in keys))
-    count, maximum = len(wanted), GET_MANY_KEYS_MAX
+    unique = list(dict.fromkeys(checked_name(key, "key") for key in keys))
+    count, maximum = len(unique), GET_MANY_KEYS_MAX
     if count > maximum:
         advice = "read them in batches"
         raise TooLargeError.over("get_many_keys_max", maximum, count, f"{count} keys", advice)
-    return wanted
+    return unique
 
 
 def _verified(head: bool | Head, what: str) -> common.Verified | None:
@@ -209,19 +203,19 @@ _CHECKS: Final[Mapping[str, Callable[[Any, str], Any]]] = {
 }
 
 
-def query(namespace: str, one: Get | Scan) -> state.Query:
-    """One of the reads of a ReadManyRequest."""
-    about: dict[str, Any] = {"namespace": namespace, "agent_id": one.agent_id, "at": one.at}
-    if isinstance(one, Get):
-        return build(state.Query, key=one.key, **about)
-    part = page(one.prefix, one.limit, one.after, one.reverse)
-    return build(state.Query, prefix=one.prefix, page=part, **about)
+def query(namespace: str, read: Get | Scan) -> state.Query:
+    """Build one query of a ReadManyRequest."""
+    fields: dict[str, Any] = {"namespace": namespace, "agent_id": read.agent_id, "at": read.at}
+    if isinstance(read, Get):
+        return build(state.Query, key=read.key, **fields)
+    part = page(read.prefix, read.limit, read.after, read.reverse)
+    return build(state.Query, prefix=read.prefix, page=part, **fields)
 
 
 def span(start_ts: At | None, end_ts: At | None, count: int | None) -> dict[str, Any]:
-    """The fields start and end of a range that is limited to `count` items; None: no limit.
+    """Return the `start` and `end` fields of a range of at most `count` items.
 
-    On the wire a limit of 0 means "all", so an empty range stands for no items.
+    On the wire a limit of 0 means no limit, so a count of 0 is sent as an empty range.
     """
     end = 0 if count == 0 else end_ts
     return {"start": point(start_ts or None, "start_ts"), "end": point(end, "end_ts")}
@@ -230,7 +224,7 @@ def span(start_ts: At | None, end_ts: At | None, count: int | None) -> dict[str,
 def resolve(
     namespace: str, agent_id: str | None, at: At | None, *, stale: bool = False
 ) -> history.ResolveRequest:
-    """The commit that a point names; a label needs its agent."""
+    """Build the request that resolves a point. A label requires its agent."""
     if isinstance(at, str) and agent_id is None:
         raise InvalidRequestError(f"label {at!r:.60} belongs to an agent; pass agent_id=")
     agent = {} if agent_id is None else {"agent_id": agent_id}
@@ -250,7 +244,7 @@ def replay(
     caused_by: int | None = None,
     **fields: Any,
 ) -> state.ReplayRequest:
-    """A range of history, of an agent or (empty) of the namespace."""
+    """Build the replay request for one agent or, if `agent_id` is empty, the namespace."""
     if follow and (end_ts is not None or limit is not None):
         raise InvalidRequestError("follow cannot be combined with end_ts or limit")
     if follow and last == 0:
@@ -278,7 +272,7 @@ def replay(
 
 
 def widen(request: state.ReplayRequest, agent_id: str, namespace: str | None) -> None:
-    """Lets a replay cover the whole cluster."""
+    """Extend a replay request to all namespaces."""
     if agent_id or namespace or request.run_id:
         raise InvalidRequestError("everything cannot be combined with agent, namespace or run_id")
     request.namespace = ""
@@ -287,20 +281,20 @@ def widen(request: state.ReplayRequest, agent_id: str, namespace: str | None) ->
 def watch(
     namespace: str, agent_id: str, prefix: str, after: int | None, *, stale: bool
 ) -> state.ReplayRequest:
-    """The events after a point; for None the caller sets the start."""
+    """Build the request for events after a commit. If `after` is None, the caller sets the start."""
     if after is not None and (not isinstance(after, int) or isinstance(after, bool)):
         raise InvalidRequestError(
             f"after is {after!r:.60}; pass a commit_ts, or start at as_of(...).commit_ts"
         )
     start = None if after is None else checked_number(after, "after") + 1
     request = replay(namespace, agent_id, start, follow=True, stale=stale, prefix=prefix)
-    # From the very beginning means: from what is left of it.
+    # A watch from commit 0 starts with whatever retention has kept.
     request.what_is_left = after == 0
     return request
 
 
 def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
-    """The whole record of a node, or the events of one agent."""
+    """Build the request to verify a node's entire history, or one agent's events."""
     if not agent_id:
         return build(history.VerifyRequest, after=after)
     if after:
@@ -311,12 +305,12 @@ def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
 
 
 def mark(mark: SystemChange, if_version: int | None = None) -> state.Mark:
-    """A mark as it is sent; if_version: only if the mark has this version, 0: was never set."""
-    facts = mark.to_dict()
+    """Encode a system record. `if_version` requires its current version, where 0 is never set."""
+    fields = mark.to_dict()
     if isinstance(mark, CursorChange):
-        facts["through"] = facts.pop("position")
+        fields["through"] = fields.pop("position")
     message: dict[str, Any] = {
-        mark.kind: _with_wire_names(facts),
+        mark.kind: _with_wire_names(fields),
         "if_version_given": if_version is not None,
     }
     return state.Mark(if_version=if_version or 0, **message)
@@ -339,7 +333,7 @@ def metadata(
     caused_by: int | Sequence[int] = (),
     extra: Mapping[str, str] | None = None,
 ) -> bytes | None:
-    """The serialized metadata of a transaction; None if there is none."""
+    """Serialize a transaction's metadata, or return None if there is none."""
     if (actor, reason, run_id, tool_call_id, caused_by, extra) == _NO_METADATA:
         return None
     causes = (caused_by,) if isinstance(caused_by, int) else caused_by

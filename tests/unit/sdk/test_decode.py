@@ -31,5 +31,5 @@ def test_times_lists_and_inner_messages_are_read_by_their_names():
 def test_what_a_response_does_not_repeat_comes_from_the_request():
     fork = history_pb2.ForkPoint(agent_id="b", parent_id="a", commit_ts=3, forked_at=4)
     response = history_pb2.LineageResponse(ancestry=[fork])
-    told = decode.facts_of(Lineage, response, history_pb2.LineageRequest(agent_id="b"))
+    told = decode.to_model(Lineage, response, history_pb2.LineageRequest(agent_id="b"))
     assert told == Lineage("b", (ForkPoint("b", "a", 3, 4),), ())

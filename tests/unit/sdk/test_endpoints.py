@@ -81,7 +81,7 @@ def test_a_failed_node_backoffs_longer_each_time_and_others_are_asked():
     for _ in range(8):
         endpoints.failed("a", now_s)
         assert choose(endpoints, now_s) == "b"
-        backoff_s = endpoints._nodes["a"].back_at_s - now_s
+        backoff_s = endpoints._nodes["a"].avoid_until_s - now_s
         backoffs.append(backoff_s)
         now_s += backoff_s
     assert backoffs[0] == AVOID_FIRST_S
@@ -129,7 +129,7 @@ def test_a_node_silent_again_and_again_backoffs_longer_but_not_for_ever():
     now_s, backoffs = 0.0, []
     for _ in range(8):
         endpoints.failed("a", now_s, timed_out=True)
-        backoffs.append(endpoints._nodes["a"].back_at_s - now_s)
+        backoffs.append(endpoints._nodes["a"].avoid_until_s - now_s)
         now_s += backoffs[-1]
     assert backoffs[0] == AVOID_AFTER_TIMEOUT_S
     assert backoffs == sorted(backoffs)

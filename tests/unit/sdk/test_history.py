@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 from statehouse._calls import history, replay
 from statehouse._session import session as sessions
-from statehouse._session import streams
 from statehouse._wire import requests
 from statehouse.errors import (
     HistoryReplacedError,

@@ -51,7 +51,7 @@ def lease_of(ttl_s):
 
 def test_a_lease_whose_answer_came_late_is_renewed_before_anybody_relies_on_it(clock):
     session, lease = SlowSession(clock, 3, 0.1, Commit=[done(7), done(7)]), lease_of(2)
-    session.run(leases.take(session, lease, 30))
+    session.run(leases.acquire(session, lease, 30))
     lease.check()
     assert lease.commit_ts == 7
 
@@ -60,7 +60,7 @@ def test_a_lease_that_ended_before_its_answer_came_is_taken_anew(clock):
     ended = rejected(LeaseLostError("has ended"))
     session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), ended, done(9)])
     lease = lease_of(2)
-    session.run(leases.take(session, lease, 30))
+    session.run(leases.acquire(session, lease, 30))
     lease.check()
     assert lease.commit_ts == 9
 
@@ -70,7 +70,7 @@ def test_who_waits_for_a_lease_longer_than_for_a_call_gets_over_a_lost_leader(cl
     waits = [lost(), state.WaitForLeaseResponse(ended=True)]
     session = SlowSession(clock, 0.1, 0.1, Commit=[held, done(7)], WaitForLease=waits)
     lease = lease_of(10)
-    session.run(leases.take(session, lease, 60))
+    session.run(leases.acquire(session, lease, 60))
     assert lease.commit_ts == 7
 
 
@@ -81,7 +81,7 @@ def test_a_lease_whose_taker_is_interrupted_is_given_back(clock):
         lease_of(3600),
     )
     with pytest.raises(KeyboardInterrupt):
-        session.run(leases.take(session, lease, 30))
+        session.run(leases.acquire(session, lease, 30))
     sent, again, ended = session.requests["Commit"]
     assert sent == again
     assert (ended.operations[0].mark.lease.ttl_us, ended.preconditions[0].lease) == (0, 7)
@@ -96,5 +96,5 @@ def test_token_has_the_epoch_of_the_leader():
         *[cluster.StatusResponse(role=cluster.ROLE_LEADER, epoch=7)] * 9,
     ]
     session, lease = ScriptedSession(Status=statuses, Commit=[done(5)]), lease_of(10)
-    session.run(leases.take(session, lease, 0))
+    session.run(leases.acquire(session, lease, 0))
     assert lease.token == (7, 5)

@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from statehouse._session import streams
+from statehouse._session import session as sessions
 from statehouse.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
 from statehouse_proto.v2 import common_pb2 as common
 
@@ -133,12 +133,12 @@ class TestFailures:
         assert time.monotonic() - began_s > 0.4
 
     def test_a_stalled_replay_is_left(self, ten, fake, monkeypatch):
-        monkeypatch.setattr(streams, "STREAM_S_MAX", 0.3)
+        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         fake.nodes[0].script("Replay", Stall())
         assert numbers(ten.replay("a")) == list(range(1, 11))
 
     def test_a_slow_reader_misses_nothing(self, ten, fake, monkeypatch):
-        monkeypatch.setattr(streams, "STREAM_S_MAX", 0.2)
+        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.2)
         events = ten.replay("a")
         seen = [next(events).commit_ts]
         time.sleep(0.4)
@@ -199,7 +199,7 @@ class TestFollowing:
         assert follower.wait_for(70) == list(range(1, 71))
 
     def test_a_quiet_follower_is_connected_anew_and_misses_nothing(self, ten, fake, monkeypatch):
-        monkeypatch.setattr(streams, "STREAM_S_MAX", 0.3)
+        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         follower = Follower(ten)
         follower.wait_for(10)
         eventually(lambda: fake.nodes[0].count("Replay") >= 3)
