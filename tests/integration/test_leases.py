@@ -163,7 +163,7 @@ def test_out_of_range_ttl_is_rejected(client):
         with pytest.raises(InvalidRequestError, match="ttl is"):
             client.put("a", "k", 1, ttl=ttl)
     for ttl in (0, timedelta(days=2)):
-        with pytest.raises(InvalidRequestError, match="must lie between 1 and 86,400 s"):
+        with pytest.raises(InvalidRequestError, match="must be between 1 and 86,400 s"):
             client.lease("a", "lock", ttl=ttl)
 
 

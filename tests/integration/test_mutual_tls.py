@@ -139,6 +139,6 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
         (revocation,) = [
             entry for entry in admin.auth.describe().revoked_owners if entry.owner == "user/carl"
         ]
-        assert str(revocation).startswith("certificates of user/carl from before 20")
+        assert str(revocation).startswith("certificates of user/carl issued before 20")
         admin.auth.unrevoke_certificates_before("user/carl")
         assert "user/carl" not in [entry.owner for entry in admin.auth.describe().revoked_owners]

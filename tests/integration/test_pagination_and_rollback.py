@@ -32,7 +32,7 @@ def test_pagination_in_both_directions(client, agent_id):
     assert client.list_keys(agent_id, after="episode/006") == ["goal"]
     assert client.list_keys(agent_id, limit=0) == []
     assert agent_id in client.list_agents(prefix=agent_id, limit=1)
-    with pytest.raises(InvalidRequestError, match="does not begin with the prefix"):
+    with pytest.raises(InvalidRequestError, match="does not start with the prefix"):
         client.list_keys(agent_id, prefix="episode/", after="goal")
 
 

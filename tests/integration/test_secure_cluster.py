@@ -144,13 +144,13 @@ def test_new_member_joins_over_tls_and_is_rejected_after_removal(machines):
 def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monkeypatch):
     address = machines.nodes[0].client_address
     with Statehouse(address, timeout=2) as plain:
-        eventually(lambda: "does it want credentials" in error_message(plain.get, "scout", "goal"))
+        eventually(lambda: "credentials missing" in error_message(plain.get, "scout", "goal"))
     ca = cluster_ca(machines, tmp_path)
     foreign = Authority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
     monkeypatch.setattr(_x509, "OWNER", "https://corp/")
     nameless = ca.make("user/ada", hosts=())
-    for pair, reason in ((foreign, "or others than these"), (nameless, "does not identify a user")):
+    for pair, reason in ((foreign, "wrong or expired"), (nameless, "does not identify a user")):
         texts = {"ca": ca.pair.certificate, "certificate": pair.certificate, "key": pair.key}
         lines = [f'{name} = """\n{text.decode()}"""' for name, text in texts.items()]
         file = tmp_path / "eve.toml"

@@ -79,7 +79,7 @@ async def ask(session: Session, request: Any) -> Any:
 
 
 async def model(session: Session, request: Any, kind: type[decode.ModelT]) -> decode.ModelT:
-    """Make a unary call and build a model from the response and, for missing fields, the request."""
+    """Make a unary call and build a model from the response, falling back to the request."""
     return decode.to_model(kind, await ask(session, request), request)
 
 

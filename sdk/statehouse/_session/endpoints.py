@@ -97,7 +97,7 @@ class Endpoints:
             node.avoid_until_s = now_s + min(avoid_s, AVOID_MAX_S)
 
     def overloaded(self, address: str) -> None:
-        """Record an overload rejection. The leader is kept, but stale reads move to another node."""
+        """Record an overload rejection. The leader is kept, but stale reads move elsewhere."""
         self.succeeded(address, as_leader=False)
         if address == self._reader:
             self._reader = ""

@@ -150,7 +150,7 @@ class ChannelPool(Generic[C]):
         self._first_address = ""
         self.is_bound = False
         """Whether the client is bound to that cluster: it had a leader, or served data.
-        
+
         Until then, a cluster with a leader replaces it, because the first node may be left over
         from a cluster that was recovered elsewhere.
         """

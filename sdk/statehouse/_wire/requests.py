@@ -281,7 +281,7 @@ def widen(request: state.ReplayRequest, agent_id: str, namespace: str | None) ->
 def watch(
     namespace: str, agent_id: str, prefix: str, after: int | None, *, stale: bool
 ) -> state.ReplayRequest:
-    """Build the request for events after a commit. If `after` is None, the caller sets the start."""
+    """Build a watch request. If `after` is None, the caller sets the start."""
     if after is not None and (not isinstance(after, int) or isinstance(after, bool)):
         raise InvalidRequestError(
             f"after is {after!r:.60}; pass a commit_ts, or start at as_of(...).commit_ts"

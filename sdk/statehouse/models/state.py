@@ -65,7 +65,7 @@ class Model:
     __slots__: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
-        """Return all fields as a JSON-compatible dict, with ISO 8601 times and hexadecimal bytes."""
+        """Return all fields as a JSON-compatible dict, with ISO 8601 times and hex bytes."""
         names = sorted(self.__slots__, key=lambda name: (name != "key", name == "value"))
         result: dict[str, Any] = {}
         for name in names:

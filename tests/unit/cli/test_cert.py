@@ -178,9 +178,9 @@ def test_admin_command_issues_a_new_token(cert, tmp_path):
     ("text", "reason"),
     [
         (None, "No such file"),
-        ("url = ", "are no TOML"),
+        ("url = ", "is not valid TOML"),
         ('url = "n1"', "lack 'ca'"),
-        ('url = 1\nca = ""\ncertificate = ""\nkey = ""', "only texts stand there"),
+        ('url = 1\nca = ""\ncertificate = ""\nkey = ""', "all values must be strings"),
     ],
 )
 def test_invalid_credentials_file_is_rejected(tmp_path, text, reason):

@@ -115,7 +115,7 @@ def test_usage_error_exits_with_2_and_writes_nothing(ctl, client, ts, arguments)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (("--url", "http://x", "health"), "give plain host:port"),
+        (("--url", "http://x", "health"), "use plain host:port"),
         (("--credentials", "/none", "health"), "credentials /none: No such file"),
     ],
 )
@@ -133,7 +133,7 @@ def test_retries_are_reported_on_a_terminal():
         assert process.poll() is None
         process.kill()
     os.close(reader)
-    assert message.startswith(b"trying again: no connection to 127.0.0.1:1; is statehoused running")
+    assert message.startswith(b"retrying: no connection to 127.0.0.1:1; is statehoused running")
 
 
 def test_tls_to_a_plaintext_node_gives_a_one_line_error(tmp_path):
@@ -158,7 +158,7 @@ def test_tls_to_a_plaintext_node_gives_a_one_line_error(tmp_path):
         )
         plain.shutdown(socket.SHUT_RDWR)
     assert result.returncode == 1
-    assert "it does not encrypt: leave out the credentials" in result.stderr
+    assert "it does not use TLS: omit the credentials" in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 

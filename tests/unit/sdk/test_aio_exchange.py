@@ -104,7 +104,7 @@ def on_a_stream(scenario):
 
 class TestMessages:
     @on_a_stream
-    async def test_what_is_asked_in_one_turn_goes_out_in_one_message(self, stream, monkeypatch):
+    async def test_calls_from_one_loop_iteration_share_a_message(self, stream, monkeypatch):
         asked = [stream.ask(f"k{number}") for number in range(5)]
         calls = await stream.wire.take()
         assert [call.get.key for call in calls] == [f"k{number}" for number in range(5)]
@@ -113,7 +113,7 @@ class TestMessages:
         assert [reply.get.served_at for reply in replies] == [call.id for call in calls]
 
     @on_a_stream
-    async def test_a_lone_call_goes_out_alone_and_at_once(self, stream, monkeypatch):
+    async def test_single_call_is_sent_immediately(self, stream, monkeypatch):
         first = stream.ask()
         assert len(await stream.wire.take()) == 1
         second = stream.ask()
@@ -123,7 +123,7 @@ class TestMessages:
         assert not first.done()
 
     @on_a_stream
-    async def test_while_a_message_is_on_its_way_the_next_collects(self, stream, monkeypatch):
+    async def test_calls_are_batched_while_a_message_is_in_flight(self, stream, monkeypatch):
         asked = [stream.ask("first")]
         message = await stream.wire.messages.get()
         assert len(state.ExchangeRequest.FromString(message).calls) == 1
@@ -135,7 +135,7 @@ class TestMessages:
         assert len(await stream.wire.take()) == 4
 
     @on_a_stream
-    async def test_replies_may_come_in_any_order_and_in_any_grouping(self, stream, monkeypatch):
+    async def test_replies_may_arrive_in_any_order_and_grouping(self, stream, monkeypatch):
         asked = [stream.ask() for _ in range(4)]
         ids = [call.id for call in await stream.wire.take()]
         stream.wire.reply(ids[3], ids[1])
@@ -144,7 +144,7 @@ class TestMessages:
         assert [(await one).id for one in asked] == ids
 
     @on_a_stream
-    async def test_those_answered_first_ask_on_while_the_others_are_answered(
+    async def test_first_batch_sends_again_while_later_replies_are_delivered(
         self, stream, monkeypatch
     ):
         monkeypatch.setattr(exchange_module, "TURN_READS_MIN", 2)
@@ -164,7 +164,7 @@ class TestMessages:
         await asyncio.gather(*asking)
 
     @on_a_stream
-    async def test_tasks_that_work_long_after_a_commit_are_answered_in_parts(
+    async def test_commit_replies_to_cpu_heavy_tasks_are_delivered_in_batches(
         self, stream, monkeypatch
     ):
         clock = SimpleNamespace(thread_time=count().__next__)
@@ -184,28 +184,28 @@ class TestMessages:
         await asyncio.gather(*committing)
 
     @on_a_stream
-    async def test_a_message_is_bounded_in_calls(self, stream, monkeypatch):
+    async def test_message_call_count_is_bounded(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module, "EXCHANGE_CALLS_MAX", 2)
         asked = [stream.ask() for _ in range(5)]
         assert [len(await stream.wire.take()) for _ in range(3)] == [2, 2, 1]
         assert not any(one.done() for one in asked)
 
     @on_a_stream
-    async def test_a_message_is_bounded_in_bytes_but_takes_a_large_call(self, stream, monkeypatch):
+    async def test_message_size_is_bounded_but_admits_one_large_call(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "FULL_BYTES", 100)
         asked = [stream.ask("x" * size) for size in (10, 500, 10, 10)]
         assert [len(await stream.wire.take()) for _ in range(3)] == [1, 1, 2]
         assert not any(one.done() for one in asked)
 
     @on_a_stream
-    async def test_a_call_that_no_message_can_hold_does_not_travel_here(self, stream, monkeypatch):
+    async def test_oversized_call_is_rejected(self, stream, monkeypatch):
         with pytest.raises(TooLargeForExchange):
             stream.ask("x" * MESSAGE_BYTES_MAX)
 
 
-class TestGivingUp:
+class TestTimeoutsAndCancellation:
     @on_a_stream
-    async def test_a_reply_that_came_while_a_task_kept_the_event_loop_is_in_time(
+    async def test_reply_received_while_the_loop_was_blocked_does_not_time_out(
         self, stream, monkeypatch
     ):
         asked = stream.ask(timeout_s=0.05)
@@ -216,7 +216,7 @@ class TestGivingUp:
         assert (await asked).id == call.id
 
     @on_a_stream
-    async def test_each_call_has_a_deadline_of_its_own(self, stream, monkeypatch):
+    async def test_each_call_has_its_own_deadline(self, stream, monkeypatch):
         patient = stream.ask(timeout_s=20)
         late = [stream.ask(timeout_s=timeout_s) for timeout_s in (0.06, 0.03)]
         calls = await stream.wire.take()
@@ -227,7 +227,7 @@ class TestGivingUp:
         assert (await patient).id == calls[0].id
 
     @on_a_stream
-    async def test_a_cancelled_call_that_has_not_left_never_leaves(self, stream, monkeypatch):
+    async def test_cancelled_unsent_call_is_never_sent(self, stream, monkeypatch):
         first = stream.ask("first")
         await stream.wire.messages.get()
         given_up, kept = stream.ask("given up"), stream.ask("kept")
@@ -238,14 +238,14 @@ class TestGivingUp:
         assert not kept.done()
 
     @on_a_stream
-    async def test_nothing_leaves_when_all_that_waited_was_given_up(self, stream, monkeypatch):
+    async def test_no_message_is_sent_if_all_queued_calls_were_cancelled(self, stream, monkeypatch):
         stream.ask("given up").cancel()
         await asyncio.sleep(0.01)
         stream.ask("kept")
         assert [call.get.key for call in await stream.wire.take()] == ["kept"]
 
     @on_a_stream
-    async def test_the_reply_to_a_cancelled_call_goes_to_nobody(self, stream, monkeypatch):
+    async def test_reply_to_a_cancelled_call_is_dropped(self, stream, monkeypatch):
         asked = stream.ask()
         (call,) = await stream.wire.take()
         asked.cancel()
@@ -256,7 +256,7 @@ class TestGivingUp:
         await other
 
     @on_a_stream
-    async def test_what_was_given_up_is_forgotten_in_time(self, stream, monkeypatch):
+    async def test_abandoned_calls_are_eventually_removed(self, stream, monkeypatch):
         for _ in range(3):
             stream.ask(timeout_s=0.02).cancel()
         patient = stream.ask(timeout_s=0.04)
@@ -265,9 +265,9 @@ class TestGivingUp:
         assert stream.exchange._pending == {}
 
 
-class TestTheEnd:
+class TestStreamEnd:
     @on_a_stream
-    async def test_a_broken_stream_is_the_end_of_every_call_on_it(self, stream, monkeypatch):
+    async def test_broken_stream_fails_every_call(self, stream, monkeypatch):
         asked = [stream.ask() for _ in range(3)]
         await stream.wire.take()
         stream.wire.end(grpc.StatusCode.UNAVAILABLE)
@@ -280,7 +280,7 @@ class TestTheEnd:
             stream.ask()
 
     @on_a_stream
-    async def test_a_stream_that_the_node_ends_is_told_from_a_broken_one(self, stream, monkeypatch):
+    async def test_stream_closed_by_the_node_differs_from_a_broken_one(self, stream, monkeypatch):
         asked = stream.ask()
         stream.wire.end()
         with pytest.raises(ReplyLost) as caught:
@@ -288,7 +288,7 @@ class TestTheEnd:
         assert caught.value.error is None
 
     @on_a_stream
-    async def test_a_node_without_exchanges_is_told_from_a_broken_one(self, stream, monkeypatch):
+    async def test_unimplemented_exchange_differs_from_a_broken_stream(self, stream, monkeypatch):
         asked = stream.ask()
         stream.wire.end(grpc.StatusCode.UNIMPLEMENTED)
         with pytest.raises(ReplyLost) as caught:
@@ -296,7 +296,7 @@ class TestTheEnd:
         assert caught.value.unknown_method
 
     @on_a_stream
-    async def test_closing_ends_the_calls_under_way(self, stream, monkeypatch):
+    async def test_close_fails_calls_in_flight(self, stream, monkeypatch):
         asked = stream.ask()
         await stream.exchange.close()
         with pytest.raises(ReplyLost):
@@ -305,9 +305,7 @@ class TestTheEnd:
             stream.ask()
 
     @on_a_stream
-    async def test_a_stream_nobody_uses_ends_but_not_under_a_waiting_task(
-        self, stream, monkeypatch
-    ):
+    async def test_idle_stream_closes_unless_a_task_is_waiting(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         stream.exchange._set_timer(0)
         asked = stream.ask()
@@ -324,7 +322,7 @@ class TestTheEnd:
             stream.ask()
 
 
-def test_replies_that_came_before_a_write_failed_are_handed_out():
+def test_replies_received_before_a_failed_write_are_delivered():
     """On gRPC itself, which ends a stream for read() as soon as a write has failed."""
 
     def answer(requests, context):

@@ -43,7 +43,7 @@ def common(one, other):
     return common_states(one.points(""), other.points(""))
 
 
-def test_a_fork_and_its_parent_share_the_point_of_the_fork():
+def test_fork_and_parent_share_the_fork_point():
     fork, parent = ancestry("f", 90, ("p", 5)), ancestry("p", 90)
     assert common(fork, parent) == common(parent, fork) == [("p", 5)]
 
@@ -52,34 +52,34 @@ def test_siblings_share_the_earlier_point():
     assert common(ancestry("f", 90, ("p", 5)), ancestry("g", 90, ("p", 9))) == [("p", 5)]
 
 
-def test_a_point_before_the_parent_began_counts_for_all_above():
+def test_fork_point_before_the_parent_was_created_bounds_all_ancestors():
     # f was made of g as it was at 3, when g was still p.
     fork = ancestry("f", 90, ("g", 3), ("p", 7))
     assert common(fork, ancestry("p", 90)) == [("p", 3)]
 
 
-def test_what_was_merged_is_shared_the_newest_first():
+def test_merged_states_are_shared_newest_first():
     one, other = ancestry("f", 90, ("p", 5), x=7), ancestry("p", 90, f=20, x=9)
     assert common(one, other) == [("f", 20), ("x", 7), ("p", 5)]
 
 
-def test_strangers_share_nothing():
+def test_unrelated_agents_share_nothing():
     assert common(ancestry("a", 9), ancestry("b", 9, ("c", 2))) == []
 
 
 @given(texts, texts)
-def test_a_prefix_covers_what_begins_with_it(prefix, key):
+def test_prefix_range_covers_keys_with_that_prefix(prefix, key):
     assert KeyRange.of_prefix(prefix).covers(key) == key.startswith(prefix)
 
 
 @given(ranges, ranges, texts)
-def test_an_overlap_is_in_both(one, other, key):
+def test_overlap_is_the_intersection(one, other, key):
     overlap = one.overlap(other)
     assert (overlap is not None and overlap.covers(key)) == (one.covers(key) and other.covers(key))
 
 
 @given(ranges, texts)
-def test_a_part_is_read_from_its_label(keys, agent_id):
+def test_part_is_parsed_from_its_label(keys, agent_id):
     part = Part(State(agent_id, 7), keys)
     assert part_of_label(label(label_name(part), 7)) == part
 
@@ -91,11 +91,11 @@ def test_a_part_is_read_from_its_label(keys, agent_id):
         *("merged-keys/" + text for text in ("", "5", "[", '["a",1,2]', '["a"]', "[" * 1000)),
     ],
 )
-def test_other_labels_tell_of_no_merge(name):
+def test_other_labels_are_not_merge_labels(name):
     assert part_of_label(label(name, 7)) is None
 
 
-def test_ranges_are_cut_where_merges_of_some_keys_end():
+def test_ranges_split_at_partial_merge_boundaries():
     some = label_name(Part(State("b", 3), KeyRange("k", "m")))
     one = Ancestry(State("a", 9), Lineage("a", (), ()), [label(some, 3)])
     assert list(uniform_ranges(ALL_KEYS, one)) == [("", "k"), ("k", "m"), ("m", None)]

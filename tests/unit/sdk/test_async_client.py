@@ -310,7 +310,7 @@ class TestClosing:
         await until(lambda: fake.nodes[0].count("Commit") == 2)
         await client.close()
         got, unknown, scanned = await asyncio.gather(*calls, return_exceptions=True)
-        message = "this client is closed; make a new AsyncStatehouse()"
+        message = "this client is closed; create a new AsyncStatehouse()"
         assert str(got) == str(scanned) == message
         assert isinstance(unknown, OutcomeUnknownError)
         assert message in str(unknown)
@@ -331,7 +331,7 @@ class TestClosing:
         await put(client)
         await client.close()
         await client.close()
-        with pytest.raises(StatehouseError, match="make a new AsyncStatehouse"):
+        with pytest.raises(StatehouseError, match="create a new AsyncStatehouse"):
             await client.version()
         with pytest.raises(StatehouseError, match="closed"):
             await put(client)
@@ -395,7 +395,7 @@ class TestEventLoops:
         asyncio.run(use())
 
     def test_use_without_a_loop_is_rejected(self, fake):
-        with pytest.raises(StatehouseError, match="no event loop"):
+        with pytest.raises(StatehouseError, match="no running event loop"):
             AsyncStatehouse(fake.url).replay("a")
 
 

@@ -120,14 +120,14 @@ def answer_together(wire, exchange, count):
 
 
 class TestOneStream:
-    def test_what_waits_goes_out_in_one_message(self, wire, exchange):
+    def test_queued_calls_share_a_message(self, wire, exchange):
         asking = [Asking(exchange, f"k{number}") for number in range(5)]
         calls = wire.take()
         assert [call.get.key for call in calls] == [f"k{number}" for number in range(5)]
         wire.reply(*[call.id for call in calls])
         assert [one.end().get.served_at for one in asking] == [call.id for call in calls]
 
-    def test_a_lone_call_goes_out_alone_and_at_once(self, wire, exchange):
+    def test_single_call_is_sent_immediately(self, wire, exchange):
         first = Asking(exchange)
         assert len(wire.take()) == 1
         second = Asking(exchange)
@@ -137,7 +137,7 @@ class TestOneStream:
         wire.reply(1)
         first.end()
 
-    def test_those_answered_together_ask_together_again(self, wire, exchange, monkeypatch):
+    def test_callers_that_got_replies_together_are_batched_again(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
         asking = answer_together(wire, exchange, 3)
         message = SimpleQueue()
@@ -149,7 +149,7 @@ class TestOneStream:
         for one in (*asking, *again):
             one.end()
 
-    def test_one_who_does_not_ask_again_is_waited_for_once_and_not_for_long(
+    def test_caller_that_does_not_return_is_awaited_once_and_briefly(
         self, wire, exchange, monkeypatch
     ):
         monkeypatch.setattr(exchange_module, "HOLD_S", 0.02)
@@ -165,14 +165,14 @@ class TestOneStream:
         for one in asking:
             one.end()
 
-    def test_a_lone_caller_is_not_held_back(self, wire, exchange, monkeypatch):
+    def test_single_caller_is_not_delayed(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
         began_s = time.monotonic()
         for _ in range(3):
             answer_together(wire, exchange, 1)
         assert time.monotonic() - began_s < 10
 
-    def test_replies_may_come_in_any_order_and_in_any_grouping(self, wire, exchange):
+    def test_replies_may_arrive_in_any_order_and_grouping(self, wire, exchange):
         asking = [Asking(exchange) for _ in range(4)]
         ids = [call.id for call in wire.take()]
         wire.reply(ids[3], ids[1])
@@ -180,7 +180,7 @@ class TestOneStream:
         wire.reply(ids[2])
         assert [one.end().id for one in asking] == ids
 
-    def test_a_message_is_bounded_in_calls(self, wire, exchange, monkeypatch):
+    def test_message_call_count_is_bounded(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "EXCHANGE_CALLS_MAX", 2)
         asking = [Asking(exchange) for _ in range(5)]
         sizes = []
@@ -192,9 +192,7 @@ class TestOneStream:
         for one in asking:
             one.end()
 
-    def test_a_message_is_bounded_in_bytes_but_takes_a_large_call(
-        self, wire, exchange, monkeypatch
-    ):
+    def test_message_size_is_bounded_but_admits_one_large_call(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "FULL_BYTES", 100)
         asking = [Asking(exchange, "x" * size) for size in (10, 500, 10, 10)]
         sizes = []
@@ -206,12 +204,12 @@ class TestOneStream:
         for one in asking:
             one.end()
 
-    def test_a_call_that_no_message_can_hold_does_not_travel_here(self, exchange):
+    def test_oversized_call_is_rejected(self, exchange):
         request = state.GetRequest(key="x" * MESSAGE_BYTES_MAX)
         with pytest.raises(TooLargeForExchange):
             exchange.call("get", request, 1.0)
 
-    def test_a_late_reply_goes_to_nobody(self, wire, exchange):
+    def test_late_reply_is_dropped(self, wire, exchange):
         late = Asking(exchange, timeout_s=0.05)
         (call,) = wire.take()
         assert isinstance(late.end(), TimeoutError)
@@ -219,7 +217,7 @@ class TestOneStream:
         assert isinstance(late.result, TimeoutError)
 
     @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, None], ids=str)
-    def test_the_end_of_the_stream_is_the_end_of_every_call_on_it(self, wire, exchange, code):
+    def test_stream_end_fails_every_call(self, wire, exchange, code):
         asking = [Asking(exchange) for _ in range(3)]
         wire.take()
         wire.end(code)
@@ -231,21 +229,19 @@ class TestOneStream:
         with pytest.raises(ExchangeClosed):
             exchange.call("get", state.GetRequest(), 1.0)
 
-    def test_a_node_without_exchanges_is_told_from_a_broken_one(self, wire, exchange):
+    def test_unimplemented_exchange_differs_from_a_broken_stream(self, wire, exchange):
         asking = Asking(exchange)
         wire.end(grpc.StatusCode.UNIMPLEMENTED)
         assert asking.end().unknown_method
 
-    def test_closing_ends_calls_and_messages(self, wire, exchange):
+    def test_close_ends_calls_and_messages(self, wire, exchange):
         asking = Asking(exchange)
         wire.take()
         exchange.close()
         assert isinstance(asking.end(), ReplyLost)
         assert next(wire._messages, None) is None
 
-    def test_a_stream_nobody_uses_ends_but_not_under_a_waiting_caller(
-        self, wire, exchange, monkeypatch
-    ):
+    def test_idle_stream_closes_unless_a_caller_is_waiting(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         asking = Asking(exchange)
         (call,) = wire.take()
@@ -278,7 +274,7 @@ def stream_to(client, node):
     return client._session._transport._channels[node.address]._exchange
 
 
-class TestOnAClient:
+class TestThroughTheClient:
     def test_commits_and_reads_share_one_stream(self, client, fake):
         put(client)
         client.get_state("a", "k")
@@ -288,7 +284,7 @@ class TestOnAClient:
         assert fake.nodes[0].messages == [1, 1, 1, 1]
         assert stream_to(client, fake.nodes[0]) is first
 
-    def test_many_threads_get_each_their_own_answer(self, client, fake):
+    def test_each_thread_gets_its_own_response(self, client, fake):
         wrong = []
 
         def work(number):
@@ -307,7 +303,7 @@ class TestOnAClient:
         assert fake.state.commit_ts == 160
         assert max(fake.state.executed.values()) == 1
 
-    def test_a_conflict_among_others_is_its_own(self, client, fake):
+    def test_conflict_fails_only_its_own_call(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", None, Reject(common.REASON_CONFLICT), None)
         outcomes = []
@@ -325,7 +321,7 @@ class TestOnAClient:
             thread.join()
         assert sorted(map(str, outcomes)) == ["2", "3", str(ConflictError)]
 
-    def test_a_call_without_an_answer_does_not_hold_up_the_others(self, client, fake, monkeypatch):
+    def test_unanswered_call_does_not_block_others(self, client, fake, monkeypatch):
         monkeypatch.setattr(RetryState, "_attempt_timeout_s", 30.0)
         put(client)
         fake.nodes[0].script("Get", Stall())
@@ -339,7 +335,7 @@ class TestOnAClient:
         fake.nodes[0].stop()
         stuck.join()
 
-    def test_a_stream_that_was_idle_is_begun_anew(self, client, fake, monkeypatch):
+    def test_idle_stream_is_reopened(self, client, fake, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         put(client)
         first = stream_to(client, fake.nodes[0])
@@ -348,13 +344,13 @@ class TestOnAClient:
         assert put(client) == 2
         assert fake.nodes[0].count("Commit") == 2
 
-    def test_a_stream_that_the_node_ends_is_begun_anew(self, client, fake):
+    def test_stream_closed_by_the_node_is_reopened(self, client, fake):
         put(client)
         fake.nodes[0].stop()
         fake.nodes[0].start()
         assert put(client) == 2
 
-    def test_closing_the_client_ends_calls_in_other_threads_with_words(self, fake):
+    def test_close_fails_calls_in_other_threads_with_a_clear_error(self, fake):
         client = Statehouse(fake.url, timeout=20)
         put(client)
         fake.nodes[0].script("Get", Stall())
@@ -372,7 +368,7 @@ class TestOnAClient:
             time.sleep(0.001)
         client.close()
         thread.join(60)
-        assert told == ["this client is closed; make a new Statehouse()"]
+        assert told == ["this client is closed; create a new Statehouse()"]
 
     def test_no_thread_outlives_its_client(self, fake):
         before = {thread.name for thread in threading.enumerate()}
@@ -385,30 +381,30 @@ class TestOnAClient:
             time.sleep(0.01)
 
 
-class TestANodeWithoutExchanges:
+class TestNodeWithoutExchange:
     @pytest.fixture(autouse=True)
     def older(self, fake):
         for node in fake.nodes:
             node.exchanges = False
 
-    def test_it_is_called_one_by_one(self, client, fake):
+    def test_falls_back_to_unary_calls(self, client, fake):
         assert put(client) == 1
         assert client.get_state("a", "k").value == 1
         assert fake.nodes[0].messages == []
         assert fake.nodes[0].count("Commit") == 1
 
-    def test_a_lost_answer_is_repeated_without_doubling(self, client, fake):
+    def test_lost_response_is_retried_without_a_duplicate_write(self, client, fake):
         fake.nodes[0].script("Commit", DropResponse())
         assert put(client) == 1
         assert set(fake.state.executed.values()) == {1}
 
-    def test_an_unknown_outcome_is_told(self, client, fake):
+    def test_unknown_outcome_is_reported(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError):
             put(client)
 
-    def test_it_is_asked_again_when_it_comes_back_as_a_newer_one(self, client, fake):
+    def test_exchange_is_tried_again_after_the_node_is_upgraded(self, client, fake):
         put(client)
         fake.nodes[0].exchanges = True
         put(client)
@@ -419,7 +415,7 @@ class TestANodeWithoutExchanges:
         assert fake.nodes[0].messages != []
 
 
-def test_the_limits_of_both_sides_are_the_same():
+def test_client_and_server_limits_match():
     from statehouse_server.core import limits
 
     assert limits.EXCHANGE_CALLS_MAX == EXCHANGE_CALLS_MAX

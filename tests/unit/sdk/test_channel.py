@@ -28,7 +28,7 @@ sys.stdin.read()
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
-def test_a_stopped_node_is_noticed_by_those_who_follow_it(monkeypatch):
+def test_watcher_detects_a_suspended_node(monkeypatch):
     node = subprocess.Popen(
         [sys.executable, "-c", NODE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -50,7 +50,7 @@ def test_a_stopped_node_is_noticed_by_those_who_follow_it(monkeypatch):
         node.communicate(timeout=10)
 
 
-def test_a_node_too_busy_to_greet_is_no_wrong_address():
+def test_slow_handshake_is_not_treated_as_a_wrong_address():
     with socket.create_server(("127.0.0.1", 0)) as busy:
         transport = Transport(None)
         with pytest.raises(FailedAttempt, match="is the node suspended") as caught:
@@ -76,7 +76,7 @@ class Pool(ChannelPool):
         self.ended.append(channel)
 
 
-def test_calls_go_on_when_two_threads_notice_new_credentials_at_once(tmp_path, monkeypatch):
+def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path, monkeypatch):
     file = tmp_path / "ada.toml"
     file.write_text('url = "n1"\nca = ""\ntoken = "old"\n')
     pool = Pool(resolve(None, None, None, {}, file).credentials)

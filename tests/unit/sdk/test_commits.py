@@ -46,7 +46,7 @@ def precondition_bytes(namespace, agent_id, key, kind, number):
     st.dictionaries(st.sampled_from(["actor", "reason", "run_id"]), names),
     txn_ids,
 )
-def test_a_commit_is_the_message_of_its_parts(writes, demands, op_id, facts, txn_id):
+def test_encoded_commit_matches_the_protobuf_message(writes, demands, op_id, facts, txn_id):
     client_id, born_at, sequence, acknowledged = op_id
     fields = [
         commits.operation(commits.place(namespace, agent_id, key), value)
@@ -73,7 +73,7 @@ def test_a_commit_is_the_message_of_its_parts(writes, demands, op_id, facts, txn
 
 
 @given(st.integers(1, 2**64 - 1), st.binary(max_size=3000))
-def test_a_call_is_the_message_of_it(call_id, value):
+def test_encoded_call_matches_the_protobuf_message(call_id, value):
     request = state.GetRequest(namespace="n", agent_id="a", key=value.hex())
     for kind, call in (("get", request), ("commit", state.CommitRequest(txn_id=value.hex()))):
         expected = state.ExchangeRequest(calls=[state.Call(id=call_id, **{kind: call})])
@@ -84,14 +84,14 @@ def test_a_call_is_the_message_of_it(call_id, value):
     assert encode(call_id, "get_many", many) == expected.SerializeToString()
 
 
-def test_numbers_of_every_length():
+def test_varints_of_every_length():
     for number in [2**power + more for power in range(64) for more in (-1, 0, 1)]:
         message = state.ReplayResponse(served_at=number)
         assert message.SerializeToString() == (b"\x10" + varint(number) if number else b"")
 
 
 @pytest.mark.parametrize("wrong", ["", 7, None, b"x", [], {}, "\ud800", "x" * 1025])
-def test_names_are_checked_however_they_are_remembered(client, wrong):
+def test_names_are_validated_despite_caching(client, wrong):
     tx = client.begin_transaction()
     for agent_id, key in ((wrong, "k"), ("a", wrong)):
         with pytest.raises(errors.InvalidRequestError):

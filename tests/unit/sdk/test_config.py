@@ -20,13 +20,13 @@ def test_defaults():
     )
 
 
-def test_the_environment_comes_before_the_defaults():
+def test_environment_overrides_defaults():
     assert resolve(None, None, None, ENVIRONMENT) == ClientConfig(
         endpoints=("one:1", "two:2"), namespace="theirs", timeout_s=7.5
     )
 
 
-def test_arguments_come_before_the_environment():
+def test_arguments_override_the_environment():
     assert resolve("mine:3", "mine", 2, ENVIRONMENT) == ClientConfig(
         endpoints=("mine:3",), namespace="mine", timeout_s=2.0
     )
@@ -37,15 +37,15 @@ def test_empty_settings_count_as_unset():
     assert resolve("", None, None, environment) == resolve(None, None, None, {})
 
 
-def test_traces_are_made_only_if_somebody_asks():
+def test_tracing_is_opt_in():
     assert resolve(None, None, None, {"STATEHOUSE_TRACING": "1"}).tracing
     assert not resolve(None, None, None, {"STATEHOUSE_TRACING": "1"}, tracing=False).tracing
     assert not resolve(None, None, None, {"STATEHOUSE_TRACING": "0"}).tracing
-    with pytest.raises(InvalidRequestError, match="STATEHOUSE_TRACING is 'yes'; give 1 or 0"):
+    with pytest.raises(InvalidRequestError, match="STATEHOUSE_TRACING is 'yes'; use 1 or 0"):
         resolve(None, None, None, {"STATEHOUSE_TRACING": "yes"})
 
 
-def test_a_token_is_taken_with_the_authority_it_is_sent_to(tmp_path):
+def test_token_requires_a_ca(tmp_path):
     (tmp_path / "ca.crt").write_text("-----BEGIN")
     for ca in ("-----BEGIN", str(tmp_path / "ca.crt")):
         environment = {"STATEHOUSE_TOKEN": "sh_1_x", "STATEHOUSE_CA": ca}
@@ -53,13 +53,13 @@ def test_a_token_is_taken_with_the_authority_it_is_sent_to(tmp_path):
         assert (proof.ca, proof.token) == ("-----BEGIN", "sh_1_x")
         assert "sh_1_x" not in repr(proof)
         assert resolve(None, None, None, environment, credentials="").credentials is None
-    with pytest.raises(InvalidRequestError, match="only sent encrypted: set STATEHOUSE_CA"):
+    with pytest.raises(InvalidRequestError, match="tokens require TLS: set STATEHOUSE_CA"):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x"})
     with pytest.raises(InvalidRequestError, match="STATEHOUSE_CA: '/none': No such file"):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x", "STATEHOUSE_CA": "/none"})
 
 
-def test_a_namespace_that_is_no_name_is_refused_at_once():
+def test_invalid_namespace_is_rejected_immediately():
     with pytest.raises(InvalidRequestError, match="namespace is 50051"):
         Statehouse("localhost", 50051)
     with pytest.raises(InvalidRequestError, match="namespace is ''"):
@@ -76,35 +76,35 @@ def test_a_namespace_that_is_no_name_is_refused_at_once():
         (" host:1 ", "host:1"),
     ],
 )
-def test_ways_to_write_an_endpoint(given, endpoint):
+def test_endpoint_formats(given, endpoint):
     assert resolve(given, None, None, {}).endpoints == (endpoint,)
 
 
-def test_a_list_of_endpoints_and_the_same_twice():
+def test_endpoint_list_is_deduplicated():
     assert resolve(["a:1", "b:1", "a:1"], None, None, {}).endpoints == ("a:1", "b:1")
 
 
 @pytest.mark.parametrize("url", ["http://host:1", "host:0", "host:x", ":1", "::1", ",", "h:99999"])
-def test_a_wrong_url_is_quoted_in_the_error(url):
+def test_invalid_url_is_quoted_in_the_error(url):
     with pytest.raises(InvalidRequestError, match="url"):
         resolve(url, None, None, {})
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), "soon"])
-def test_a_wrong_timeout_is_named_with_its_source(timeout):
+def test_invalid_timeout_error_names_its_source(timeout):
     with pytest.raises(InvalidRequestError, match=r"^timeout is"):
         resolve(None, None, timeout, {})
     with pytest.raises(InvalidRequestError, match=r"^STATEHOUSE_TIMEOUT is"):
         resolve(None, None, None, {"STATEHOUSE_TIMEOUT": str(timeout)})
 
 
-def test_a_huge_timeout_is_one_that_grpc_can_count():
+def test_huge_timeout_is_capped_for_grpc():
     assert resolve(None, None, 1e300, {}).timeout_s == 1e9
     with pytest.raises(InvalidRequestError):
         resolve(None, None, 10**400, {})
 
 
-def test_a_client_reads_the_environment_when_it_is_made(monkeypatch):
+def test_client_reads_the_environment_at_construction(monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", "elsewhere:5")
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "theirs")
     monkeypatch.setenv("STATEHOUSE_TIMEOUT", "3")
@@ -114,11 +114,11 @@ def test_a_client_reads_the_environment_when_it_is_made(monkeypatch):
 
 
 @pytest.mark.parametrize("url", [5, [], [5], object(), {"one:1": 2}])
-def test_what_is_no_address_is_refused_as_such(url):
+def test_invalid_address_is_rejected(url):
     with pytest.raises(InvalidRequestError, match="url"):
         resolve(url, None, None, {})
 
 
-def test_a_string_is_not_taken_for_its_letters():
+def test_string_is_not_iterated_as_a_list():
     with Statehouse("localhost:1") as client, pytest.raises(InvalidRequestError, match="a list"):
         client.get_many("agent", "abc")

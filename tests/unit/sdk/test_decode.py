@@ -12,13 +12,13 @@ from statehouse_proto.v2 import access_pb2, cluster_pb2, common_pb2, history_pb2
 MODULES = (access_pb2, cluster_pb2, common_pb2, history_pb2, state_pb2)
 
 
-def test_every_message_that_stands_within_others_has_all_fields_of_its_model():
+def test_every_nested_message_has_all_fields_of_its_model():
     for name, read in decode._MODELS.items():
         (kind,) = {vars(module)[name] for module in MODULES if name in vars(module)}
         read(kind())
 
 
-def test_times_lists_and_inner_messages_are_read_by_their_names():
+def test_times_lists_and_nested_messages_are_decoded_by_name():
     token = state_pb2.AccessToken(token_id="t", digest="d")
     mark = state_pb2.UserMark(name="ada", roles=["reader"], tokens=[token])
     message = access_pb2.AccessUser(user=mark, version=2, commit_ts=9, committed_at_us=1_000_000)
@@ -28,7 +28,7 @@ def test_times_lists_and_inner_messages_are_read_by_their_names():
     assert decode.as_read(access_pb2.AccessUser(user=mark)).committed_at is None
 
 
-def test_what_a_response_does_not_repeat_comes_from_the_request():
+def test_fields_missing_from_the_response_come_from_the_request():
     fork = history_pb2.ForkPoint(agent_id="b", parent_id="a", commit_ts=3, forked_at=4)
     response = history_pb2.LineageResponse(ancestry=[fork])
     told = decode.to_model(Lineage, response, history_pb2.LineageRequest(agent_id="b"))

@@ -58,7 +58,7 @@ def exact(value):
 
 
 @given(values, values)
-def test_the_changes_turn_the_one_value_into_the_other(before, after):
+def test_applying_the_changes_yields_the_new_value(before, after):
     assert exact(apply(json_diff(before, after), before)) == exact(after)
 
 
@@ -74,7 +74,7 @@ def test_a_value_does_not_differ_from_itself(value):
 
 
 @given(values, values)
-def test_the_way_back_tells_the_same_places(before, after):
+def test_reverse_diff_has_the_same_paths(before, after):
     there = {(change.path, change.kind) for change in json_diff(before, after)}
     back = {(change.path, change.kind) for change in json_diff(after, before)}
     turned = {"added": "removed", "removed": "added", "changed": "changed"}
@@ -85,13 +85,13 @@ def told(before, after):
     return [(change.path, change.kind) for change in json_diff(before, after)]
 
 
-def test_paths_read_as_people_write_them():
+def test_path_format():
     before = {"plan": {"steps": [{"name": "a"}, {"name": "b"}, {"name": "c"}]}, "odd name": 1}
     after = {"plan": {"steps": [{"name": "a"}, {"name": "b"}, {"name": "d"}]}, "odd name": 2}
     assert told(before, after) == [("plan.steps[2].name", "changed"), ('["odd name"]', "changed")]
 
 
-def test_a_path_may_begin_with_a_place_and_be_empty_for_the_whole():
+def test_path_may_start_with_an_index_or_be_empty():
     assert told([1], [2]) == [("[0]", "changed")]
     assert told(1, [1]) == [("", "changed")]
     assert told(ABSENT, {"a": 1}) == [("", "added")]
@@ -99,7 +99,7 @@ def test_a_path_may_begin_with_a_place_and_be_empty_for_the_whole():
     assert told(b"one", "one") == [("", "changed")]
 
 
-def test_lists_are_compared_place_by_place_and_lose_their_ends_first():
+def test_lists_are_compared_by_index_and_shrink_from_the_end():
     assert told([1, 2, 3, 4], [1, 9]) == [
         ("[1]", "changed"),
         ("[3]", "removed"),
@@ -111,17 +111,17 @@ def test_lists_are_compared_place_by_place_and_lose_their_ends_first():
 @pytest.mark.parametrize(
     ("one", "other"), [(1, 1.0), (1, True), (0, False), (0.0, -0.0), (None, False), ("1", 1)]
 )
-def test_what_only_looks_alike_differs(one, other):
+def test_equal_looking_values_of_different_types_differ(one, other):
     assert told({"a": one}, {"a": other}) == [("a", "changed")]
 
 
-def test_none_is_a_value_and_not_an_absence():
+def test_none_differs_from_absent():
     (change,) = json_diff({"a": None}, {})
     assert (change.kind, change.before, change.after) == ("removed", None, ABSENT)
     assert change.to_dict() == {"path": "a", "kind": "removed", "before": None}
 
 
-def test_values_as_deep_as_can_be_stored_are_compared():
+def test_values_at_the_maximum_depth_are_compared():
     def nested(leaf):
         for _ in range(511):
             leaf = [leaf]
@@ -145,14 +145,14 @@ ADDED = KeyChange("new", None, result("x"))
 REMOVED = KeyChange("old", result(b"\x00"), None)
 
 
-def test_a_diff_tells_its_kinds_apart():
+def test_diff_separates_added_removed_and_changed():
     found = diff(CHANGED, ADDED, REMOVED)
     assert (found.changed, found.added, found.removed) == ((CHANGED,), (ADDED,), (REMOVED,))
     assert found
     assert not diff()
 
 
-def test_a_diff_reads_as_lines():
+def test_diff_formats_as_lines():
     assert diff(ADDED, REMOVED, CHANGED).lines() == [
         '+ new  v1  "x"',
         "- old  v1  <1 bytes>",
@@ -162,7 +162,7 @@ def test_a_diff_reads_as_lines():
     ]
 
 
-def test_the_order_of_fields_is_no_difference():
+def test_field_order_is_ignored():
     def record(text, version):
         record = state.Record(key="k", version=version, commit_ts=version, exists=True)
         record.value.json = text
@@ -175,12 +175,12 @@ def test_the_order_of_fields_is_no_difference():
     assert diff_of(request, [history.DiffResponse(keys=[key], a=1, b=2)])
 
 
-def test_a_line_break_in_a_key_breaks_no_line():
+def test_newline_in_a_key_is_escaped():
     odd = KeyChange("a\nb", result({"c\nd": 1}), result({"c\nd": 2}))
     assert all("\n" not in line for line in diff(odd).lines())
 
 
-def test_a_diff_is_json():
+def test_diff_converts_to_json():
     told = json.loads(diff(CHANGED, ADDED, REMOVED).to_json())
     assert (told["a"], told["b"]) == (11, 12)
     assert [key["kind"] for key in told["keys"]] == ["changed", "added", "removed"]
@@ -191,7 +191,7 @@ def test_a_diff_is_json():
     assert told["keys"][2]["before"]["value_base64"] == "AA=="
 
 
-def test_absent_is_one_thing_and_false():
+def test_absent_is_a_falsy_singleton():
     assert repr(ABSENT) == "ABSENT"
     assert not ABSENT
     assert copy.deepcopy(ABSENT) is ABSENT

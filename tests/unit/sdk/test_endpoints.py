@@ -14,12 +14,12 @@ def choose(endpoints, now_s=0.0, *, leader=True):
     return endpoints.choose(now_s, leader=leader)[0]
 
 
-def test_without_a_leader_nodes_are_asked_in_turn():
+def test_nodes_are_tried_round_robin_without_a_leader():
     endpoints = Endpoints(["a", "b", "c"])
     assert [choose(endpoints) for _ in range(4)] == ["a", "b", "c", "a"]
 
 
-def test_the_leader_is_asked_again_and_again_but_not_for_stale_reads():
+def test_leader_is_preferred_except_for_stale_reads():
     endpoints = Endpoints(["a", "b"])
     endpoints.succeeded("b", as_leader=True)
     assert [choose(endpoints) for _ in range(3)] == ["b", "b", "b"]
@@ -37,7 +37,7 @@ def test_stale_reads_stay_with_one_node_until_it_fails():
     assert choose(endpoints, leader=False) == "a"
 
 
-def test_a_leader_with_too_much_to_do_still_leads_and_other_reads_go_elsewhere():
+def test_overloaded_leader_is_kept_and_stale_reads_move():
     endpoints = Endpoints(["a", "b", "c"])
     endpoints.succeeded("a", as_leader=True)
     assert [choose(endpoints), choose(endpoints, leader=False)] == ["a", "b"]
@@ -46,14 +46,14 @@ def test_a_leader_with_too_much_to_do_still_leads_and_other_reads_go_elsewhere()
     assert [choose(endpoints), choose(endpoints, leader=False)] == ["a", "c"]
 
 
-def test_a_hint_is_followed_even_to_a_node_not_known():
+def test_hint_to_an_unknown_node_is_followed():
     endpoints = Endpoints(["a"])
     endpoints.redirected("a", "z", 3)
     assert choose(endpoints) == "z"
     assert endpoints.addresses == ("a", "z")
 
 
-def test_a_hint_of_an_older_term_is_ignored():
+def test_hint_from_an_older_term_is_ignored():
     endpoints = Endpoints(["a", "b", "c"])
     endpoints.redirected("a", "b", 5)
     endpoints.redirected("c", "a", 4)
@@ -62,20 +62,20 @@ def test_a_hint_of_an_older_term_is_ignored():
     assert endpoints.leader == "a"
 
 
-def test_a_hint_of_a_node_to_itself_is_no_hint():
+def test_hint_from_a_node_to_itself_is_ignored():
     endpoints = Endpoints(["a", "b"])
     endpoints.redirected("a", "a", 5)
     assert endpoints.leader == ""
 
 
-def test_a_leader_that_refuses_is_believed_no_more():
+def test_leader_that_rejects_a_call_is_dropped():
     endpoints = Endpoints(["a", "b"])
     endpoints.succeeded("a", as_leader=True)
     endpoints.redirected("a", "", 0)
     assert endpoints.leader == ""
 
 
-def test_a_failed_node_backoffs_longer_each_time_and_others_are_asked():
+def test_failed_node_backs_off_exponentially_while_others_are_tried():
     endpoints = Endpoints(["a", "b"])
     now_s, backoffs = 0.0, []
     for _ in range(8):
@@ -97,7 +97,7 @@ def test_many_calls_failing_at_once_count_as_one_failure():
     assert endpoints.choose(0.0) == ("a", AVOID_FIRST_S)
 
 
-def test_when_all_rest_the_first_to_wake_is_waited_for():
+def test_waits_for_the_earliest_node_when_all_are_in_backoff():
     endpoints = Endpoints(["a", "b"])
     endpoints.failed("a", 0.0)
     endpoints.failed("b", 0.05)
@@ -105,14 +105,14 @@ def test_when_all_rest_the_first_to_wake_is_waited_for():
     assert 0 < endpoints.choose(0.05)[1] <= AVOID_FIRST_S
 
 
-def test_a_resting_leader_named_by_a_hint_is_not_hammered():
+def test_hint_does_not_override_backoff():
     endpoints = Endpoints(["a", "b"])
     endpoints.failed("b", 0.0)
     endpoints.redirected("a", "b", 3)
     assert choose(endpoints, 0.0) == "a"
 
 
-def test_followers_that_still_name_a_silent_leader_do_not_send_anybody_back_to_it():
+def test_hints_to_an_unresponsive_leader_are_not_followed():
     endpoints = Endpoints(["a", "b", "c"])
     endpoints.succeeded("a", as_leader=True)
     endpoints.failed("a", 0.0, timed_out=True)
@@ -124,7 +124,7 @@ def test_followers_that_still_name_a_silent_leader_do_not_send_anybody_back_to_i
     assert choose(endpoints, AVOID_AFTER_TIMEOUT_S) == "a"
 
 
-def test_a_node_silent_again_and_again_backoffs_longer_but_not_for_ever():
+def test_backoff_after_repeated_timeouts_grows_to_a_bound():
     endpoints = Endpoints(["a", "b"])
     now_s, backoffs = 0.0, []
     for _ in range(8):
@@ -136,13 +136,13 @@ def test_a_node_silent_again_and_again_backoffs_longer_but_not_for_ever():
     assert abs(backoffs[-1] - AVOID_MAX_S) < 1e-9
 
 
-def test_where_nobody_else_can_be_asked_a_silent_node_is_asked_again_soon():
+def test_only_node_is_retried_soon_after_a_timeout():
     endpoints = Endpoints(["a"])
     endpoints.failed("a", 0.0, timed_out=True)
     assert endpoints.choose(0.0) == ("a", AVOID_FIRST_S)
 
 
-def test_an_answer_ends_a_rest():
+def test_response_resets_backoff():
     endpoints = Endpoints(["a"])
     endpoints.failed("a", 0.0)
     endpoints.succeeded("a", as_leader=True)
@@ -150,7 +150,7 @@ def test_an_answer_ends_a_rest():
     assert endpoints.contacted
 
 
-def test_learned_nodes_replace_each_other_but_never_those_given():
+def test_discovered_nodes_are_replaced_and_configured_ones_kept():
     endpoints = Endpoints(["given"])
     endpoints.set_members(["x", "y", ""])
     assert endpoints.addresses == ("given", "x", "y")
@@ -160,7 +160,7 @@ def test_learned_nodes_replace_each_other_but_never_those_given():
     assert choose(endpoints) in ("given", "x")
 
 
-def test_news_of_a_node_that_is_gone_is_harmless():
+def test_report_about_a_removed_node_is_harmless():
     endpoints = Endpoints(["a"])
     endpoints.failed("gone", 0.0)
     endpoints.succeeded("gone", as_leader=False)

@@ -31,7 +31,7 @@ def drawn_tree():
     return parents
 
 
-def test_the_drawn_tree_is_the_real_one():
+def test_documented_hierarchy_matches_the_classes():
     drawn = drawn_tree()
     assert set(drawn) == {kind.__name__ for kind in CLASSES}
     for kind in CLASSES:
@@ -39,7 +39,7 @@ def test_the_drawn_tree_is_the_real_one():
 
 
 @pytest.mark.parametrize("kind", CLASSES)
-def test_every_error_is_one_of_ours_and_survives_pickling(kind):
+def test_every_error_is_a_statehouse_error_and_survives_pickling(kind):
     error = kind("what happened")
     error.add_note("a note")
     copy = pickle.loads(pickle.dumps(error))
@@ -47,7 +47,7 @@ def test_every_error_is_one_of_ours_and_survives_pickling(kind):
     assert (type(copy), str(copy), vars(copy)) == (kind, "what happened", vars(error))
 
 
-def test_facts_survive_pickling():
+def test_attributes_survive_pickling():
     cause = errors.TooLargeError("too large", "value_bytes_max", 5, 9)
     conflict = errors.Conflict("n", "a", "k", expected_version=1, actual_version=2)
     for error in (
@@ -61,11 +61,11 @@ def test_facts_survive_pickling():
     assert vars(aborted.cause) == vars(cause)
 
 
-def test_a_wrong_request_is_a_value_error_too():
+def test_invalid_request_is_a_value_error():
     assert issubclass(errors.InvalidValueError, ValueError)
 
 
-def test_our_connection_error_is_not_the_builtin():
+def test_connection_error_is_not_the_builtin():
     assert not issubclass(errors.ConnectionError, OSError)
 
 
@@ -84,5 +84,5 @@ def test_our_connection_error_is_not_the_builtin():
         ),
     ],
 )
-def test_a_conflict_reads_as_a_sentence(facts, text):
+def test_conflict_formats_as_a_sentence(facts, text):
     assert str(errors.Conflict("n", "a", "k", **facts)) == f"n/a/k: {text}"

@@ -40,7 +40,7 @@ def test_a_line_has_time_agent_operation_key_version_and_summary():
     ]
 
 
-def test_a_line_ends_with_who_and_why():
+def test_line_ends_with_actor_and_reason():
     why = Metadata(actor="me", reason="it\nrained", run_id="r1", tool_call_id="t1")
     (line,) = pretty(Operation("k", 1, 1), metadata=why)
     assert line.endswith("v=1  1  me: it\\nrained  run=r1  tool=t1")
@@ -48,23 +48,23 @@ def test_a_line_ends_with_who_and_why():
     assert line.endswith("MARK   label then -> 5  me: it\\nrained  run=r1  tool=t1")
 
 
-def test_a_delete_has_no_summary_and_a_padded_word():
+def test_delete_has_no_summary_and_a_padded_kind():
     assert pretty(Operation("k", None, 3, deleted=True)) == [
         f"{WHEN}  agent=agent-1  DEL    key=k                     v=3"
     ]
 
 
-def test_a_written_none_has_one():
+def test_written_none_has_a_summary():
     assert pretty(Operation("k", None, 1))[0].endswith("v=1  null")
 
 
-def test_a_namespace_is_told_unless_it_is_the_default():
+def test_namespace_is_shown_unless_it_is_the_default():
     assert pretty(Operation("k", 1, 1), namespace="prod")[0].startswith(
         f"{WHEN}  ns=prod  agent=agent-1  WRITE"
     )
 
 
-def test_names_are_never_cut():
+def test_names_are_never_truncated():
     (line,) = pretty(Operation("k" * 300, 1, 1), agent_id="a" * 300)
     assert f"agent={'a' * 300}  WRITE  key={'k' * 300}  v=1" in line
 
@@ -80,13 +80,13 @@ def test_names_are_never_cut():
         ("tools", "WRITE"),
     ],
 )
-def test_the_prefix_of_a_key_gives_the_word_even_to_a_delete(key, word):
+def test_key_prefix_determines_the_kind_even_for_a_delete(key, word):
     assert f"  {word}  key={key}" in pretty(Operation(key, 1, 1))[0]
     if word != "WRITE":
         assert f"  {word}  key={key}" in pretty(Operation(key, None, 1, deleted=True))[0]
 
 
-def test_verbose_tells_transaction_index_and_the_whole_value():
+def test_verbose_shows_transaction_index_and_full_value():
     lines = list(
         format_event_verbose(
             event(Operation("tool/x", {"a": [1]}, 2), Operation("k", None, 3, deleted=True))
@@ -105,7 +105,7 @@ def test_printing_an_event_gives_its_lines():
     assert "0123456789abcdef" in repr(event())
 
 
-def test_its_dictionary_is_json_with_the_documented_fields():
+def test_to_dict_is_json_with_the_documented_fields():
     told = event(
         Operation("k", {"x": "ä"}, 1),
         Operation("raw", b"\xff", 2),
@@ -127,7 +127,7 @@ def test_its_dictionary_is_json_with_the_documented_fields():
     }
 
 
-def test_a_replay_wider_than_an_agent_tells_each_operations_own():
+def test_multi_agent_replay_shows_the_agent_of_each_operation():
     told = event(Operation("k", 1, 1, namespace="n", agent_id="b"), agent_id="")
     assert told.to_dict()["operations"][0]["agent_id"] == "b"
     assert "agent=b" in repr(told)
@@ -148,7 +148,7 @@ EVENTS = [
 ]
 
 
-def test_events_leave_the_state_they_tell_of():
+def test_replay_state_applies_writes_and_deletes():
     state = replay_state(EVENTS)
     assert {key: (one.value, one.version, one.commit_ts) for key, one in state.records.items()} == {
         "a": ({"x": [1.0, None]}, 1, 3),
@@ -173,12 +173,12 @@ def test_replay_state_applies_removals_and_erasures(operation, keys):
     assert list(replay_state([*EVENTS, committed(9, operation)]).records) == keys
 
 
-def test_no_events_leave_nothing():
+def test_no_events_give_an_empty_state():
     assert replay_state([]).records == {}
     assert len(state_hash(replay_state([]))) == 32
 
 
-def test_the_hash_covers_what_a_state_is_and_not_when_it_came_about():
+def test_state_hash_ignores_commit_times():
     state = replay_state(EVENTS)
     later = {key: replace(one, commit_ts=99, served_at=99) for key, one in state.records.items()}
     turned = dict(reversed(later.items()))
@@ -189,7 +189,7 @@ def one_key(value, version=1, key="k"):
     return Snapshot("n", "a", 1, {key: StateResult(value, version, 1, True, key)})
 
 
-def test_the_hash_is_that_of_these_bytes_for_good():
+def test_state_hash_is_stable():
     parts = [b"k", b"json", '{"a":"ü"}'.encode(), b"12"]
     written = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
     assert state_hash(one_key({"a": "ü"}, version=12)) == sha256(written).digest()
@@ -211,10 +211,10 @@ def test_any_other_state_has_another_hash(other):
     assert state_hash(other) != state_hash(one_key(1))
 
 
-def test_keys_and_values_do_not_run_together():
+def test_state_hash_separates_keys_from_values():
     ab = Snapshot("n", "a", 1, {key: StateResult("", 1, 1, True, key) for key in ("a", "b")})
     assert state_hash(ab) != state_hash(one_key("", key="ab"))
 
 
-def test_what_json_can_hold_and_utf8_cannot_has_a_hash_too():
+def test_state_hash_accepts_unpaired_surrogates():
     assert state_hash(one_key("\ud800"))

@@ -77,7 +77,7 @@ def test_only_the_explained_key_is_shown_as_null():
     ]
 
 
-def test_what_is_left_out_is_told():
+def test_omitted_commits_are_reported():
     cut = explained(commit(9, caused_by=(8,)), truncated=True)
     assert cut.tree()[1:] == [
         "└─ caused by 8 (left out)",
@@ -96,7 +96,7 @@ def test_a_long_chain_of_causes_is_shown():
     assert len(explained(*links, commit(1)).tree()) == 1500
 
 
-def test_a_commit_of_many_keys_shows_some():
+def test_large_commit_shows_only_some_keys():
     many = tuple(Operation(f"k{place}", None, 1, agent_id="a") for place in range(9))
     root = commit(9)
     root = ExplainedCommit(9, root.committed_at, "t", Metadata(), (*many, *root.operations), (), 0)
@@ -117,7 +117,7 @@ def test_causes_and_reads_can_be_walked():
     assert told["commits"][0]["reads"][0]["key"] == "plan"
 
 
-def test_marks_have_lines_of_their_own():
+def test_system_records_have_their_own_lines():
     marks = [
         LabelChange("then", 5),
         LabelChange("then", 0),

@@ -61,13 +61,13 @@ class TestFindingTheLeader:
             assert put(client) == 1
             assert client.get_state("a", "k").value == 1
 
-    def test_the_first_write_goes_where_the_first_answer_names_the_leader(self, client, fake):
+    def test_first_write_goes_to_the_leader_named_in_the_first_response(self, client, fake):
         fake.elect(fake.nodes[2])
         put(client)
         assert [node.count("Commit") for node in fake.nodes] == [0, 0, 1]
         assert fake.nodes[1].calls == []
 
-    def test_the_leader_is_asked_directly_once_it_is_known(self, client, fake):
+    def test_known_leader_is_called_directly(self, client, fake):
         fake.elect(fake.nodes[1])
         put(client)
         calls = len(fake.nodes[0].calls), len(fake.nodes[2].calls)
@@ -98,7 +98,7 @@ class TestFindingTheLeader:
             assert next(client.replay("a", follow=True)).commit_ts == 1
         fake.stop()
 
-    def test_members_that_change_in_silence_are_learned_in_time(self, connect, monkeypatch):
+    def test_silent_membership_changes_are_discovered(self, connect, monkeypatch):
         monkeypatch.setattr(session, "MEMBERS_AGE_S_MAX", 0.0)
         fake = FakeCluster(1)
         with connect(fake.url) as client:
@@ -117,7 +117,7 @@ class TestFindingTheLeader:
         assert put(client) == 2
         assert client.get_state("a", "k").version == 2
 
-    def test_the_nodes_learned_from_one_are_used_when_it_dies(self, connect, fake):
+    def test_discovered_nodes_are_used_when_the_configured_one_dies(self, connect, fake):
         with connect(fake.nodes[0].address) as client:
             put(client)
             fake.elect(fake.nodes[1])
@@ -125,13 +125,13 @@ class TestFindingTheLeader:
             assert put(client) == 2
             assert client.list_keys("a") == ["k"]
 
-    def test_an_election_is_waited_out(self, client, fake):
+    def test_call_waits_for_an_election(self, client, fake):
         put(client)
         fake.elect(None)
         threading.Timer(0.5, fake.elect, [fake.nodes[1]]).start()
         assert client.get_state("a", "k").value == 1
 
-    def test_without_a_leader_a_read_fails_with_words(self, impatient, fake):
+    def test_read_without_a_leader_fails_with_a_clear_error(self, impatient, fake):
         fake.elect(None)
         with pytest.raises(NoLeaderError, match=r"gave up after \d\.\d s and \d+ attempts"):
             impatient.get_state("a", "k")
@@ -142,14 +142,14 @@ class TestFindingTheLeader:
             impatient.get_state("a", "k")
         assert sum(len(node.calls) for node in fake.nodes) < 40
 
-    def test_a_stalled_leader_is_left_quickly(self, client, fake):
+    def test_stalled_leader_is_abandoned_quickly(self, client, fake):
         put(client)
         fake.nodes[0].script("Get", Stall())
         fake.elect(fake.nodes[1])
         # It would be silent for as long as the client waits.
         assert client.get_state("a", "k").value == 1
 
-    def test_nobody_goes_back_to_a_silent_leader_because_its_followers_name_it(self, client, fake):
+    def test_hints_to_an_unresponsive_leader_are_not_followed(self, client, fake):
         put(client)
         silent, elected, other = fake.nodes
         silent.script("Get", Stall(), Stall(), Stall())
@@ -167,7 +167,7 @@ class TestFindingTheLeader:
         assert silent.count("Get") == 1
 
 
-class TestNobodyThere:
+class TestNoReachableNode:
     @pytest.fixture
     def lost(self, connect):
         gone = FakeCluster(1)
@@ -183,7 +183,7 @@ class TestNobodyThere:
         assert str(raised.value).count("no connection to 127") == 2
         assert str(raised.value).count("is statehoused running there") == 1
 
-    def test_reads_say_no_connection(self, lost):
+    def test_reads_raise_connection_error(self, lost):
         for read in (
             lambda: lost.get_state("a", "k"),
             lambda: lost.list_keys("a"),
@@ -192,12 +192,12 @@ class TestNobodyThere:
             with pytest.raises(NoConnection, match="is statehoused running there"):
                 read()
 
-    def test_a_commit_surely_did_nothing(self, lost):
+    def test_commit_is_definitely_aborted(self, lost):
         with pytest.raises(TransactionAbortedError, match="nothing was committed") as caught:
             put(lost)
         assert isinstance(caught.value.cause, NoConnection)
 
-    def test_a_wrong_address_is_told_long_before_the_timeout(self, connect, lost):
+    def test_wrong_address_is_reported_long_before_the_timeout(self, connect, lost):
         with connect("127.0.0.1:1", timeout=60) as client:
             started_s = time.monotonic()
             with pytest.raises(NoConnection):
@@ -222,13 +222,13 @@ class TestExactlyOnce:
         ],
         ids=repr,
     )
-    def test_a_failed_attempt_is_repeated_without_doubling(self, client, fake, step):
+    def test_failed_attempt_is_retried_without_a_duplicate_write(self, client, fake, step):
         fake.nodes[0].script("Commit", step)
         assert put(client) == 1
         assert set(fake.state.executed.values()) == {1}
         assert client.get_state("a", "k").version == 1
 
-    def test_an_overloaded_leader_is_asked_again_and_nobody_else(self, client, fake):
+    def test_overloaded_leader_is_retried_and_no_other_node(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", *[Reject(common.REASON_OVERLOADED)] * 3)
         before = [len(node.calls) for node in fake.nodes[1:]]
@@ -244,12 +244,12 @@ class TestExactlyOnce:
         assert put(client, "again") == 2
         assert set(fake.state.executed.values()) == {1}
 
-    def test_op_ids_are_acknowledged_as_they_are_answered(self, client, fake):
+    def test_op_ids_are_acknowledged_as_responses_arrive(self, client, fake):
         for _ in range(3):
             put(client)
         assert set(fake.state.acknowledged.values()) == {2}
 
-    def test_an_unknown_outcome_can_be_asked_again(self, impatient, fake):
+    def test_commit_resolves_an_unknown_outcome(self, impatient, fake):
         tx = impatient.begin_transaction()
         tx.write("a", "k", 1)
         fake.nodes[0].script("Commit", DropResponse())
@@ -263,7 +263,7 @@ class TestExactlyOnce:
         assert tx.commit() == 2
         assert impatient.get_state("a", "k").version == 1
 
-    def test_one_of_a_call_that_made_the_transaction_can_be_asked_again_too(self, blocking, fake):
+    def test_unknown_outcome_of_an_implicit_transaction_can_be_resolved(self, blocking, fake):
         blocking.put("a", "k", 1)
         fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError, match="this error's `transaction`") as raised:
@@ -293,9 +293,7 @@ class TestExactlyOnce:
         put(impatient)
         assert set(fake.state.acknowledged.values()) == {3}
 
-    def test_an_interrupted_commit_is_in_doubt_until_it_is_asked_again(
-        self, blocking, fake, monkeypatch
-    ):
+    def test_interrupted_commit_is_in_doubt_until_it_is_retried(self, blocking, fake, monkeypatch):
         put(blocking)
         tx = blocking.begin_transaction()
         tx.write("a", "k", 2)
@@ -314,9 +312,7 @@ class TestExactlyOnce:
         assert tx.commit() == 2
         assert set(fake.state.executed.values()) == {1}
 
-    def test_a_definite_refusal_until_the_end_is_an_abort_that_may_be_tried_again(
-        self, impatient, fake, monkeypatch
-    ):
+    def test_rejection_until_the_deadline_is_a_retryable_abort(self, impatient, fake, monkeypatch):
         # Long enough for the last refusal to come, however busy the machine is.
         monkeypatch.setattr(retry, "LAST_ATTEMPT_S", 1.0)
         fake.elect(None)
@@ -328,7 +324,7 @@ class TestExactlyOnce:
         fake.elect(fake.nodes[2])
         assert tx.commit() == 2
 
-    def test_what_is_added_after_a_definite_refusal_is_committed_too(self, client, fake):
+    def test_operations_added_after_a_definite_rejection_are_committed(self, client, fake):
         fake.nodes[0].script("Commit", Reject(common.REASON_STORAGE_FULL))
         tx = client.begin_transaction()
         tx.write("a", "k", 1)
@@ -339,7 +335,7 @@ class TestExactlyOnce:
         assert tx.versions == [1, 1]
         assert client.get_state("a", "added").value == 2
 
-    def test_a_full_disk_is_told_at_once(self, client, fake):
+    def test_full_disk_is_reported_immediately(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", Reject(common.REASON_STORAGE_FULL))
         with pytest.raises(TransactionAbortedError) as caught:
@@ -354,7 +350,7 @@ class TestExactlyOnce:
         with pytest.raises(TransactionAbortedError, match="no connection"):
             put(impatient)
 
-    def test_a_restart_of_all_nodes_is_survived(self, client, fake):
+    def test_client_survives_a_restart_of_all_nodes(self, client, fake):
         put(client)
         for node in fake.nodes:
             node.stop()
@@ -366,32 +362,34 @@ class TestExactlyOnce:
             timer.join()
 
 
-class TestAForgottenClient:
+class TestExpiredIdentity:
     def forget(self, fake):
         for client_id, _ in list(fake.state.receipts):
             fake.state.forget_client(client_id)
 
-    def test_it_takes_a_new_identity_in_silence(self, client, fake):
+    def test_identity_is_replaced_transparently(self, client, fake):
         put(client)
         self.forget(fake)
         assert put(client) == 2
         assert len({client_id for client_id, _ in fake.state.receipts}) == 2
 
-    def test_it_asks_the_leader_how_late_it_is(self, client, fake):
+    def test_new_identity_gets_its_commit_ts_from_the_leader(self, client, fake):
         put(client)
         self.forget(fake)
         put(client)
         assert fake.nodes[0].count("GetMany") == 1
 
-    def test_it_does_not_when_an_attempt_is_in_doubt(self, client, fake):
+    def test_commit_in_doubt_is_not_resent_under_a_new_identity(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
-        with pytest.raises(OutcomeUnknownError, match="read what it was to write") as raised:
+        with pytest.raises(
+            OutcomeUnknownError, match="read the keys that it would have written"
+        ) as raised:
             put(client)
         assert raised.value.is_final
         assert fake.state.commit_ts == 2
 
-    def test_the_next_one_is_not_in_doubt_for_the_same_reason(self, client, fake):
+    def test_next_commit_is_unaffected(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(OutcomeUnknownError):
@@ -400,29 +398,29 @@ class TestAForgottenClient:
         put(client)
         assert {client_id for client_id, _ in fake.state.receipts} - before
 
-    def test_a_cluster_that_forgets_at_once_is_an_error(self, client, fake):
+    def test_identities_that_always_expire_are_an_error(self, client, fake):
         all_times(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(TransactionAbortedError, match="too old"):
             put(client)
         assert fake.nodes[0].count("Commit") == 4
 
 
-class TestNeverTwice:
-    def test_a_change_of_members_is_not_repeated_when_its_effect_is_unknown(self, client, fake):
+class TestNonIdempotentCalls:
+    def test_membership_change_with_an_unknown_effect_is_not_retried(self, client, fake):
         client.get_state("a", "k")
         fake.nodes[0].script("RemoveMember", DropResponse())
         with pytest.raises(StatehouseError, match="may or may not"):
             client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
-    def test_a_change_of_members_does_not_leave_for_a_leader_that_has_died(self, client, fake):
+    def test_membership_change_is_not_sent_to_a_dead_leader(self, client, fake):
         client.get_state("a", "k")
         fake.nodes[0].stop()
         fake.elect(fake.nodes[1])
         client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
-    def test_a_change_of_members_goes_on_behind_a_removed_node(self, client, fake):
+    def test_membership_change_skips_a_removed_node(self, client, fake):
         refusal = Reject(common.REASON_REMOVED, "was removed")
         fake.nodes[0].script("AddMember", refusal)
         assert [step.phase for step in client.cluster.add_member("p")][-1] == "voting"
@@ -430,11 +428,11 @@ class TestNeverTwice:
         client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
-    def test_an_interrupted_addition_says_that_it_is_unfinished(self, client, fake):
+    def test_interrupted_add_member_reports_that_it_may_still_complete(self, client, fake):
         fake.nodes[0].script("AddMember", BreakAfter(1))
         steps = client.cluster.add_member("p")
         assert next(steps).phase == "catching_up"
-        with pytest.raises(UnavailableError, match="may still go on"):
+        with pytest.raises(UnavailableError, match="may still complete"):
             next(steps)
 
 
@@ -476,7 +474,7 @@ class TestManyThreads:
                 assert fake.state.events[commit_ts - 1].txn_id == txn_id
         assert max(executed.values()) == 1
 
-    def test_no_commit_that_left_is_told_as_not_sent(self, connect, fake, giving_up, monkeypatch):
+    def test_sent_commit_is_never_reported_as_unsent(self, connect, fake, giving_up, monkeypatch):
         """All break at once on one connection; whichever breaks first must not mislead the rest."""
         monkeypatch.setattr(retry.RetryState, "_attempt_timeout_s", 60.0)
         outcomes = []

@@ -177,8 +177,7 @@ class TestWatch:
     def test_when_a_node_ends_the_stream_the_next_has_the_whole_timeout(self, monkeypatch):
         now_s = 0.0
         clock = SimpleNamespace(monotonic=lambda: now_s)
-        for module in (sessions, streams):
-            monkeypatch.setattr(module, "time", clock)
+        monkeypatch.setattr(sessions, "time", clock)
         session = ScriptedSession(Replay=[[events(1)], lost(), [events(2), END]])
         seen = []
 
@@ -307,7 +306,7 @@ class TestProofOfExtension:
         kept = Head(5, LINKS[4].hash, cluster_id="before")
         status = StatusResponse(lifecycle="serving", restored_from="before", restored_at=2)
         session = ScriptedSession(Resolve=[at(2)], Status=[status])
-        with pytest.raises(HistoryReplacedError, match="went on from commit 2") as raised:
+        with pytest.raises(HistoryReplacedError, match="restored from commit 2") as raised:
             proving(session, kept)
         assert (raised.value.restored_from, raised.value.at) == ("before", 2)
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])

@@ -26,14 +26,14 @@ def test_sequences_count_from_one_under_one_client_id():
     assert ops[0].identity.born_at == 5
 
 
-def test_a_second_beginning_changes_nothing():
+def test_second_begin_changes_nothing():
     op_ids = born(5)
     op_ids.begin(9)
     assert op_ids.open().identity.born_at == 5
 
 
 @given(st.lists(st.integers(0, 9)))
-def test_acknowledged_are_exactly_those_below_the_lowest_open_one(closings):
+def test_acknowledges_exactly_the_sequences_below_the_lowest_open_one(closings):
     op_ids = born()
     ops = [op_ids.open() for _ in range(10)]
     still_open = set(range(1, 11))
@@ -51,7 +51,7 @@ def test_a_dropped_op_is_closed_with_the_next_call():
     assert op_ids.acknowledged_through(second) == 1
 
 
-def test_a_forgotten_identity_is_replaced_once():
+def test_expired_identity_is_replaced_once():
     op_ids = born()
     old = op_ids.open()
     op_ids.renew(old.identity)

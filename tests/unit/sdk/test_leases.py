@@ -49,14 +49,14 @@ def lease_of(ttl_s):
     return HeldLease("n", "a", "lock", "me", ttl_s * 10**6)
 
 
-def test_a_lease_whose_answer_came_late_is_renewed_before_anybody_relies_on_it(clock):
+def test_late_acquisition_is_renewed_before_it_is_returned(clock):
     session, lease = SlowSession(clock, 3, 0.1, Commit=[done(7), done(7)]), lease_of(2)
     session.run(leases.acquire(session, lease, 30))
     lease.check()
     assert lease.commit_ts == 7
 
 
-def test_a_lease_that_ended_before_its_answer_came_is_taken_anew(clock):
+def test_lease_that_expired_before_the_response_is_acquired_again(clock):
     ended = rejected(LeaseLostError("has ended"))
     session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), ended, done(9)])
     lease = lease_of(2)
@@ -65,7 +65,7 @@ def test_a_lease_that_ended_before_its_answer_came_is_taken_anew(clock):
     assert lease.commit_ts == 9
 
 
-def test_who_waits_for_a_lease_longer_than_for_a_call_gets_over_a_lost_leader(clock):
+def test_long_wait_for_a_lease_survives_a_leader_failure(clock):
     held = rejected(LeaseHeldError("held"))
     waits = [lost(), state.WaitForLeaseResponse(ended=True)]
     session = SlowSession(clock, 0.1, 0.1, Commit=[held, done(7)], WaitForLease=waits)
@@ -74,7 +74,7 @@ def test_who_waits_for_a_lease_longer_than_for_a_call_gets_over_a_lost_leader(cl
     assert lease.commit_ts == 7
 
 
-def test_a_lease_whose_taker_is_interrupted_is_given_back(clock):
+def test_interrupted_acquisition_is_released(clock):
     """Ctrl-C, or a cancelled task: nobody could use it, and others would wait for its ttl."""
     session, lease = (
         SlowSession(clock, 0, 0, 0, Commit=[KeyboardInterrupt(), done(7), done(8)]),

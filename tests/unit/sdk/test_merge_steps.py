@@ -26,7 +26,7 @@ def labels(step):
     return [(label.name, label.commit_ts) for label in step.labels]
 
 
-def test_what_fits_is_one_commit():
+def test_small_merge_is_one_commit():
     most = written(TRANSACTION_OPERATIONS_MAX - 1)
     for atomic in (True, False):
         (step,) = planned(most[:-1], SOURCE, TARGET, ALL_KEYS, atomic=atomic)
@@ -34,7 +34,7 @@ def test_what_fits_is_one_commit():
     assert len(planned(most, SOURCE, TARGET, ALL_KEYS)) == 1
 
 
-def test_what_does_not_fit_is_refused_or_takes_several():
+def test_large_merge_is_rejected_or_split():
     keys = written(2500)
     with pytest.raises(TooLargeError, match="atomic=False"):
         planned(keys, SOURCE, TARGET, ALL_KEYS)
@@ -52,18 +52,18 @@ def test_what_does_not_fit_is_refused_or_takes_several():
 LARGE = written(5, "x" * (VALUE_BYTES_MAX - 9))
 
 
-def test_large_values_fill_a_commit_too():
+def test_large_values_also_split_a_merge():
     steps = planned(written(5, "x" * (VALUE_BYTES_MAX - 9)), SOURCE, TARGET, ALL_KEYS, atomic=False)
     assert [len(step.written) for step in steps] == [2, 2, 1]
 
 
-def test_all_that_the_source_contains_is_labelled_but_what_is_known():
+def test_only_new_parts_of_the_source_are_labelled():
     source = ancestry("s", 9, ("r", 5), ("t", 3), x=4, y=4)
     (step,) = planned((), source, ancestry("t", 9, x=4, y=3), ALL_KEYS)
     assert labels(step) == [("merged/s", 9), ("merged/r", 5), ("merged/y", 4)]
 
 
-def test_a_merge_of_all_keys_replaces_those_of_some():
+def test_full_merge_replaces_partial_merge_labels():
     some = KeyRange.of_prefix("a")
     (step,) = planned((), SOURCE, TARGET, some)
     ((name, _),) = labels(step)
@@ -74,7 +74,7 @@ def test_a_merge_of_all_keys_replaces_those_of_some():
     assert labels(step) == [("merged/s", 9), (name, 0)]
 
 
-def test_a_source_that_took_in_too_many_agents_is_refused_with_a_way_out():
+def test_source_with_too_many_merged_agents_is_rejected_with_advice():
     source = ancestry("s", 9, ("t", 3), **{f"x{number}": 5 for number in range(1100)})
     for atomic in (True, False):
         with pytest.raises(TooLargeError, match="source_at="):

@@ -63,7 +63,7 @@ def test_a_key_that_the_target_deleted_stays_deleted(merge_on):
     merge_on(scenario)
 
 
-def test_a_later_agent_of_the_same_name_hides_nothing_that_was_merged(merge_on):
+def test_reused_name_does_not_hide_earlier_merges(merge_on):
     async def scenario(client):
         await write(client, "s", a=1)
         await client.fork("s", "s2")
@@ -80,7 +80,7 @@ def test_a_later_agent_of_the_same_name_hides_nothing_that_was_merged(merge_on):
     merge_on(scenario)
 
 
-def test_what_was_to_end_in_the_source_ends_in_the_target(merge_on):
+def test_merged_values_keep_their_ttl(merge_on):
     async def scenario(client):
         await client.put("s", "token", "abc", ttl=60)
         await client.put("s", "a", 1)
@@ -93,7 +93,7 @@ def test_what_was_to_end_in_the_source_ends_in_the_target(merge_on):
     merge_on(scenario)
 
 
-def test_only_what_is_written_is_demanded(merge_on):
+def test_only_written_keys_have_preconditions(merge_on):
     async def scenario(client):
         await write(client, "s", a=1, b=1)
         await write(client, "t", b=2)
@@ -111,7 +111,7 @@ def test_only_what_is_written_is_demanded(merge_on):
     merge_on(scenario)
 
 
-def test_a_merge_that_changes_nothing_is_remembered_if_the_source_has_changed(merge_on):
+def test_empty_merge_is_recorded_if_the_source_has_changed(merge_on):
     async def scenario(client):
         assert (await client.merge("s", "t")).commit_ts is None
         await client.fork("t", "other")
@@ -128,7 +128,7 @@ def test_a_merge_that_changes_nothing_is_remembered_if_the_source_has_changed(me
     merge_on(scenario)
 
 
-def test_some_keys_alone_and_then_the_rest(merge_on):
+def test_prefix_merge_followed_by_a_full_merge(merge_on):
     async def scenario(client):
         await write(client, "s", a=1, b=1)
         await client.merge("s", "t", prefix="a")
@@ -142,7 +142,7 @@ def test_some_keys_alone_and_then_the_rest(merge_on):
     merge_on(scenario)
 
 
-def test_the_source_as_it_was(merge_on):
+def test_source_at_merges_a_past_state(merge_on):
     async def scenario(client):
         point = await write(client, "s", a=1)
         await write(client, "s", a=2, b=2)
@@ -155,7 +155,7 @@ def test_the_source_as_it_was(merge_on):
     merge_on(scenario)
 
 
-def test_more_than_a_transaction_holds_goes_on_where_it_stopped(merge_on, monkeypatch):
+def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
     async def scenario(client):
         for thousand in range(3):
             await write(client, "s", **{f"k{thousand}{number:03}": 1 for number in range(1000)})
@@ -182,7 +182,7 @@ def test_more_than_a_transaction_holds_goes_on_where_it_stopped(merge_on, monkey
     merge_on(scenario)
 
 
-def test_too_many_bytes_for_one_transaction_say_what_to_do(merge_on):
+def test_oversized_merge_error_gives_advice(merge_on):
     async def scenario(client):
         for key in "abcd":
             await write(client, "s", **{key: "x" * 1_000_000})
@@ -193,7 +193,7 @@ def test_too_many_bytes_for_one_transaction_say_what_to_do(merge_on):
     merge_on(scenario)
 
 
-def test_an_agent_whose_name_fills_a_label_is_refused_by_that_limit(merge_on):
+def test_agent_name_too_long_for_a_label_is_rejected(merge_on):
     async def scenario(client):
         name = "s" * 1024
         await client.fork("t", name)
@@ -206,7 +206,7 @@ def test_an_agent_whose_name_fills_a_label_is_refused_by_that_limit(merge_on):
     merge_on(scenario)
 
 
-def test_it_begins_anew_when_the_target_moved_on(merge_on, monkeypatch):
+def test_merge_restarts_when_the_target_changes(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
         commit, others = merging.committed, []
@@ -224,7 +224,7 @@ def test_it_begins_anew_when_the_target_moved_on(merge_on, monkeypatch):
     merge_on(scenario)
 
 
-def test_two_merges_at_once_never_forget_the_later_one(merge_on, monkeypatch):
+def test_concurrent_merges_keep_the_later_label(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
         commit, others = merging.committed, []
@@ -244,7 +244,7 @@ def test_two_merges_at_once_never_forget_the_later_one(merge_on, monkeypatch):
     merge_on(scenario)
 
 
-def test_strangers_are_refused(merge_on):
+def test_unrelated_agents_are_rejected(merge_on):
     async def scenario(client):
         await write(client, "x", a=1)
         with pytest.raises(UnrelatedAgentsError, match="'x' and 't'"):
@@ -254,7 +254,7 @@ def test_strangers_are_refused(merge_on):
     merge_on(scenario)
 
 
-def test_a_label_that_somebody_deleted_is_set_again(merge_on):
+def test_deleted_merge_label_is_set_again(merge_on):
     async def scenario(client):
         await write(client, "s", a=1)
         await client.merge("s", "t")
@@ -267,7 +267,7 @@ def test_a_label_that_somebody_deleted_is_set_again(merge_on):
     merge_on(scenario)
 
 
-def test_a_conflict_that_stays_is_raised(merge_on, monkeypatch):
+def test_persistent_conflict_is_raised(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
 

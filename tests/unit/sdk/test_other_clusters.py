@@ -19,10 +19,10 @@ def put(client):
     return client.put("a", "k", 1)
 
 
-class TestAnotherCluster:
+class TestReplacedCluster:
     """It answers at the same address, as after `statehoused recover`."""
 
-    def test_no_call_and_no_stream_goes_on_there(self, connect, monkeypatch):
+    def test_calls_and_streams_are_rejected(self, connect, monkeypatch):
         # However soon it is there.
         monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
         fake = FakeCluster(1)
@@ -49,7 +49,7 @@ class TestAnotherCluster:
             assert client.get_state("a", "k").value == 1
         fake.stop()
 
-    def test_it_is_noticed_by_a_client_that_was_idle(self, connect, monkeypatch):
+    def test_idle_client_detects_the_replacement(self, connect, monkeypatch):
         monkeypatch.setattr(channel, "CONNECTED_S", 0.0)
         fake = FakeCluster(1)
         with connect(fake.url) as client:
@@ -74,13 +74,11 @@ class TestTwoClusters:
         first.stop()
         second.stop()
 
-    def test_nothing_is_written_while_both_take_writes(self, connect, two):
+    def test_nothing_is_written_while_both_accept_writes(self, connect, two):
         first, second = two
         with connect(f"{first.url},{second.url}") as client:
             for _ in range(2):
-                with pytest.raises(
-                    TransactionAbortedError, match="leave one of them out"
-                ) as aborted:
+                with pytest.raises(TransactionAbortedError, match="remove one of them") as aborted:
                     put(client)
                 assert isinstance(aborted.value.cause, MixedClustersError)
                 assert first.url in str(aborted.value)
@@ -100,11 +98,11 @@ class TestTwoClusters:
         old.lost.append(new.url)
         with (
             connect(f"{old.url},{new.url}") as client,
-            pytest.raises(TransactionAbortedError, match="leave one of them out"),
+            pytest.raises(TransactionAbortedError, match="remove one of them"),
         ):
             put(client)
 
-    def test_a_node_left_over_from_a_lost_cluster_keeps_nobody_from_the_new_one(self, connect, two):
+    def test_leftover_node_does_not_block_the_new_cluster(self, connect, two):
         old, new = two
         old.elect(None)
         for call in (put, lambda client: client.get_state("a", "k").value):
@@ -112,7 +110,7 @@ class TestTwoClusters:
                 assert call(client) == 1
                 assert client._session.cluster_id == "second"
 
-    def test_who_has_read_from_it_stays_there(self, connect, two):
+    def test_client_that_read_from_a_leftover_node_stays_bound(self, connect, two):
         old, new = two
         with connect(old.url) as client:
             put(client)
@@ -122,7 +120,7 @@ class TestTwoClusters:
             with pytest.raises(HistoryReplacedError):
                 client.get_state("a", "k")
 
-    def test_nodes_that_do_not_tell_their_cluster_are_taken_for_one(self, connect, two):
+    def test_nodes_without_a_cluster_id_are_treated_as_one_cluster(self, connect, two):
         first, second = two
         for older, other in (two, two[::-1]):
             older.cluster_id, other.cluster_id = "", "told"

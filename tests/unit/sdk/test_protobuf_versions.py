@@ -60,7 +60,7 @@ asyncio.run(awaited())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["5.29", "6.33"])
-def test_it_imports_and_speaks_under_protobuf(version, tmp_path):
+def test_works_with_each_protobuf_release(version, tmp_path):
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path]
     subprocess.run([*install, f"protobuf=={version}.*"], check=True, timeout=120)
     # Found before the one of this environment.
@@ -75,7 +75,7 @@ def test_it_imports_and_speaks_under_protobuf(version, tmp_path):
     assert told.stdout.split() == ["True", "True"], told.stderr
 
 
-def test_it_speaks_under_the_protobuf_installed_here():
+def test_works_with_the_installed_protobuf():
     import google.protobuf
 
     code = f"VERSION = {google.protobuf.__version__!r}\n{ROUND_TRIP}"

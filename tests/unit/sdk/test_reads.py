@@ -30,7 +30,7 @@ def on_a_node(tmp_path):
     return go
 
 
-def test_several_reads_of_several_agents_speak_for_one_commit(on_a_node):
+def test_batch_read_across_agents_uses_one_commit(on_a_node):
     async def scenario(client):
         await client.put("a", "goal", "water")
         for number in range(4):
@@ -66,13 +66,13 @@ def test_several_reads_of_several_agents_speak_for_one_commit(on_a_node):
         assert await client.read() == []
         with pytest.raises(InvalidRequestError, match="belongs to an agent"):
             await client.read(Get("a", "goal"), at="a label")
-        with pytest.raises(InvalidRequestError, match="does not begin with the prefix"):
+        with pytest.raises(InvalidRequestError, match="does not start with the prefix"):
             await client.read(Scan("b", "episode/", after="x"))
 
     on_a_node(scenario)
 
 
-def test_an_earlier_release_reads_many_now_but_not_each_at_its_own_moment():
+def test_older_release_supports_batch_reads_but_not_per_query_points():
     class Session:
         async def collect(self, _):
             answers = [state_pb2.Answer(record=state_pb2.Record(key="goal", exists=True))]
@@ -87,11 +87,11 @@ def test_an_earlier_release_reads_many_now_but_not_each_at_its_own_moment():
 
     ((result,), _) = read(Get("a", "goal"))
     assert result.served_at == 7
-    with pytest.raises(UpgradeNeededError, match="each moment by itself"):
+    with pytest.raises(UpgradeNeededError, match="each point in its own call"):
         read(Get("a", "goal", at=1))
 
 
-def test_long_values_are_cut_and_tell_their_size(on_a_node):
+def test_long_values_are_truncated_and_report_their_size(on_a_node):
     async def scenario(client):
         text = "\u00e9" * 1000
         await client.put("a", "raw", b"x" * 1000)
@@ -130,7 +130,7 @@ def test_long_values_are_cut_and_tell_their_size(on_a_node):
     on_a_node(scenario)
 
 
-def test_a_replay_tells_what_was_read_and_what_was_replaced(on_a_node):
+def test_replay_reports_reads_and_previous_values(on_a_node):
     async def scenario(client):
         await client.put("a", "k", 1)
         async with client.begin_transaction() as tx:
@@ -165,7 +165,7 @@ def test_a_replay_tells_what_was_read_and_what_was_replaced(on_a_node):
     on_a_node(scenario)
 
 
-def test_what_was_active_last_comes_in_pages_and_folders(on_a_node):
+def test_recent_activity_is_paginated_and_grouped(on_a_node):
     async def scenario(client):
         for name in ("chat/1", "a", "chat/2", "b"):
             await client.put(name, "k", name, run_id=f"run of {name}", actor="me")
@@ -213,7 +213,7 @@ def test_activity_counts_the_events_of_an_agent_over_time(on_a_node):
     on_a_node(scenario)
 
 
-def test_verified_reads_refuse_what_was_changed_on_disk(tmp_path):
+def test_verified_reads_reject_data_modified_on_disk(tmp_path):
     """Through every read of the client and of a transaction; others go on."""
 
     async def scenario():
@@ -277,7 +277,7 @@ def test_verified_reads_refuse_what_was_changed_on_disk(tmp_path):
     run(scenario)
 
 
-def test_an_empty_history_that_no_node_verified_proves_nothing():
+def test_unverified_empty_history_is_rejected():
     asked = history_pb2.VersionsRequest(verified=common_pb2.Verified())
     with pytest.raises(UpgradeNeededError):
         history._VersionsPosition(asked).new_items(history_pb2.VersionsResponse())

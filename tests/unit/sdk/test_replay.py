@@ -32,26 +32,26 @@ def numbers(events):
 
 
 class TestBounds:
-    def test_all_of_it(self, ten):
+    def test_unbounded(self, ten):
         assert numbers(ten.replay("a")) == list(range(1, 11))
 
     def test_both_bounds_are_inclusive(self, ten):
         assert numbers(ten.replay("a", 3, 5)) == [3, 4, 5]
         assert numbers(ten.replay("a", start_ts=0, end_ts=2)) == [1, 2]
 
-    def test_the_first_and_the_last_so_many(self, ten):
+    def test_limit_and_last(self, ten):
         assert numbers(ten.replay("a", limit=3)) == [1, 2, 3]
         assert numbers(ten.replay("a", last=3)) == [8, 9, 10]
 
-    def test_none_of_them_is_none_and_not_all(self, ten):
+    def test_zero_count_returns_nothing(self, ten):
         assert numbers(ten.replay("a", limit=0)) == []
         assert numbers(ten.replay("a", last=0)) == []
 
-    def test_a_range_ends_with_history_wherever_its_end_is_set(self, ten):
+    def test_end_beyond_the_latest_commit_is_allowed(self, ten):
         assert numbers(ten.replay("a", 9, 10**9)) == [9, 10]
         assert numbers(ten.replay("a", 10**9)) == []
 
-    def test_what_excludes_each_other_is_refused(self, ten):
+    def test_mutually_exclusive_options_are_rejected(self, ten):
         for wrong in ({"limit": 1}, {"last": 0}, {"end_ts": 3}):
             with pytest.raises(InvalidRequestError):
                 ten.replay("a", follow=True, **wrong)
@@ -61,7 +61,7 @@ class TestBounds:
     def test_an_unknown_agent_has_no_history(self, ten):
         assert list(ten.replay("nobody")) == []
 
-    def test_only_the_agents_own_operations_are_told(self, client):
+    def test_only_the_agents_own_operations_are_returned(self, client):
         with client.begin_transaction() as tx:
             tx.write("a", "mine", 1)
             tx.write("b", "theirs", 2)
@@ -70,7 +70,7 @@ class TestBounds:
         (event,) = client.replay()
         assert [operation.agent_id for operation in event.operations] == ["a", "b"]
 
-    def test_a_written_none_is_told_from_a_delete(self, client):
+    def test_written_none_differs_from_a_delete(self, client):
         with client.begin_transaction() as tx:
             tx.write("a", "k", None)
             tx.delete("a", "k")
@@ -80,14 +80,14 @@ class TestBounds:
             (None, True, 2),
         ]
 
-    def test_nothing_is_sent_before_the_first_event_is_asked_for(self, ten, fake):
+    def test_request_is_sent_lazily(self, ten, fake):
         before = fake.nodes[0].count("Replay")
         events = ten.replay("a")
         assert fake.nodes[0].count("Replay") == before
         next(events)
         assert fake.nodes[0].count("Replay") == before + 1
 
-    def test_an_event_knows_its_moment_and_its_hash(self, ten):
+    def test_event_has_its_time_and_hash(self, ten):
         event = next(ten.replay("a"))
         assert event.committed_at == datetime(2023, 11, 14, 22, 13, 21, tzinfo=UTC)
         assert len(event.hash) == 32
@@ -97,29 +97,29 @@ class TestFailures:
     @pytest.mark.parametrize(
         "step", [BreakAfter(4), Break(), Reject(common.REASON_NO_LEADER)], ids=repr
     )
-    def test_a_broken_replay_goes_on_where_it_was(self, ten, fake, step):
+    def test_interrupted_replay_resumes(self, ten, fake, step):
         fake.nodes[0].script("Replay", step, step)
         assert numbers(ten.replay("a")) == list(range(1, 11))
 
-    def test_a_limit_holds_across_a_break(self, ten, fake):
+    def test_limit_holds_across_a_failure(self, ten, fake):
         fake.nodes[0].script("Replay", BreakAfter(4))
         assert numbers(ten.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
         fake.nodes[0].script("Replay", BreakAfter(3))
         assert numbers(ten.replay("a", limit=3)) == [1, 2, 3]
 
-    def test_none_of_them_is_none_and_not_all(self, ten):
+    def test_zero_count_returns_nothing(self, ten):
         assert numbers(ten.replay("a", limit=0)) == []
         assert numbers(ten.replay("a", last=0)) == []
 
-    def test_a_range_ends_with_history_wherever_its_end_is_set(self, ten):
+    def test_end_beyond_the_latest_commit_is_allowed(self, ten):
         assert numbers(ten.replay("a", 9, 10**9)) == [9, 10]
         assert numbers(ten.replay("a", 10**9)) == []
 
-    def test_the_last_so_many_hold_across_a_break(self, ten, fake):
+    def test_last_holds_across_a_failure(self, ten, fake):
         fake.nodes[0].script("Replay", BreakAfter(2))
         assert numbers(ten.replay("a", last=5)) == [6, 7, 8, 9, 10]
 
-    def test_a_broken_list_is_started_anew(self, ten, fake):
+    def test_interrupted_list_restarts(self, ten, fake):
         fake.nodes[0].script("ListKeys", BreakAfter(2))
         assert len(ten.list_keys("a")) == 10
 
@@ -132,7 +132,7 @@ class TestFailures:
         # It would be silent for good.
         assert time.monotonic() - began_s > 0.4
 
-    def test_a_stalled_replay_is_left(self, ten, fake, monkeypatch):
+    def test_stalled_replay_moves_to_another_node(self, ten, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         fake.nodes[0].script("Replay", Stall())
         assert numbers(ten.replay("a")) == list(range(1, 11))
@@ -172,21 +172,21 @@ class Follower:
         assert not self._thread.is_alive()
 
 
-class TestFollowing:
-    def test_it_goes_on_with_what_is_committed(self, ten):
+class TestFollow:
+    def test_continues_with_new_commits(self, ten):
         follower = Follower(ten)
         follower.wait_for(10)
         put(ten, "more")
         assert follower.wait_for(11) == list(range(1, 12))
 
-    def test_it_starts_where_it_is_told(self, ten):
+    def test_starts_at_the_given_commit(self, ten):
         follower = Follower(ten, start_ts=11)
         put(ten, "more")
         assert follower.wait_for(1) == [11]
         follower = Follower(ten, last=2)
         assert follower.wait_for(2) == [10, 11]
 
-    def test_it_has_no_gap_and_no_repeat_over_changes_of_leader(self, ten, fake):
+    def test_no_gaps_or_duplicates_across_leader_changes(self, ten, fake):
         follower = Follower(ten)
         for number in range(60):
             if number % 10 == 5:
@@ -198,7 +198,7 @@ class TestFollowing:
             put(ten, f"more{number}")
         assert follower.wait_for(70) == list(range(1, 71))
 
-    def test_a_quiet_follower_is_connected_anew_and_misses_nothing(self, ten, fake, monkeypatch):
+    def test_idle_watcher_reconnects_and_misses_nothing(self, ten, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         follower = Follower(ten)
         follower.wait_for(10)
@@ -206,7 +206,7 @@ class TestFollowing:
         put(ten, "late")
         assert follower.wait_for(11) == list(range(1, 12))
 
-    def test_it_gives_up_when_nobody_answers_for_the_timeout(self, ten, fake):
+    def test_gives_up_when_no_node_responds_within_the_timeout(self, ten, fake):
         ten._session.timeout_s = 0.5
         follower = Follower(ten)
         follower.wait_for(10)

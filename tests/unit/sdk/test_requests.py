@@ -22,7 +22,7 @@ CLIENT = Statehouse("127.0.0.1:1", "n", timeout=0.1)
 
 
 @pytest.mark.parametrize("at", BAD_POINTS, ids=repr)
-def test_a_point_that_is_none_is_refused(at):
+def test_invalid_point_is_rejected(at):
     for ask in (
         lambda: CLIENT.as_of(at, "a"),
         lambda: CLIENT.history("a", "k", end_ts=at),
@@ -36,12 +36,12 @@ def test_a_point_that_is_none_is_refused(at):
             ask()
 
 
-def test_a_naive_datetime_is_told_how_to_become_a_moment():
+def test_naive_datetime_error_gives_advice():
     with pytest.raises(InvalidRequestError, match=r"datetime.now\(timezone.utc\)"):
         CLIENT.as_of(NAIVE)
 
 
-def test_a_label_travels_as_one():
+def test_label_is_sent_as_a_label():
     assert requests.resolve("n", "a", "then").at.label == "then"
     assert requests.build(state_pb2.GetRequest, at="then").at.label == "then"
 
@@ -78,13 +78,13 @@ def test_a_label_needs_its_agent():
         lambda: CLIENT.replay("a", run_id=5),
     ],
 )
-def test_what_cannot_be_asked_is_refused(ask):
+def test_invalid_requests_are_rejected(ask):
     with pytest.raises(InvalidRequestError):
         ask()
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), -1, True, "1"])
-def test_a_wait_that_would_never_end_or_begin_is_refused_before_anything_is_done(timeout):
+def test_invalid_timeout_is_rejected_before_any_request(timeout):
     for ask in (
         lambda: CLIENT.erase("a", everything=True, timeout=timeout),
         lambda: CLIENT.lease("a", "l", timeout=timeout),
@@ -92,27 +92,27 @@ def test_a_wait_that_would_never_end_or_begin_is_refused_before_anything_is_done
         lambda: CLIENT.transact(print, timeout=timeout),
         lambda: Queue(CLIENT, "a").claim(timeout),
     ):
-        with pytest.raises(InvalidRequestError, match="give seconds or a timedelta, 0 or more"):
+        with pytest.raises(InvalidRequestError, match="pass seconds or a timedelta, 0 or more"):
             ask()
 
 
-def test_who_waits_for_ever_waits_as_long_as_clocks_go():
+def test_infinite_timeout_is_capped():
     assert requests.checked_wait_s(float("inf")) == requests.checked_wait_s(10**400) == 1e9
     assert requests.checked_wait_s(0.5) == 0.5
 
 
-def test_a_limit_of_none_is_all_and_of_zero_is_nothing():
+def test_limit_none_is_unbounded_and_zero_is_empty():
     assert not requests.replay("n", "a").HasField("end")
     assert requests.replay("n", "a", limit=0).end.WhichOneof("point") == "commit_ts"
     assert requests.replay("n", "a", limit=0).end.commit_ts == 0
 
 
-def test_names_have_the_limits_of_all_names():
+def test_all_names_share_the_same_limits():
     with pytest.raises(TooLargeError):
         CLIENT.diff("a", other="x" * 1025)
 
 
-def test_editors_complete_the_metadata_that_is_taken():
+def test_metadata_typed_dict_matches_the_accepted_fields():
     taken = list(inspect.signature(requests.metadata).parameters)
     assert list(MetadataFields.__annotations__) == taken
     begins = inspect.signature(CLIENT.begin_transaction).parameters
@@ -120,7 +120,7 @@ def test_editors_complete_the_metadata_that_is_taken():
     assert "MetadataFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation
 
 
-def test_unknown_metadata_is_a_mistake_of_the_program():
+def test_unknown_metadata_is_a_programming_error():
     with pytest.raises(TypeError):
         requests.metadata(who="x")
     assert requests.metadata() is None
@@ -128,20 +128,20 @@ def test_unknown_metadata_is_a_mistake_of_the_program():
     assert state_pb2.Metadata.FromString(told).caused_by == [4]
 
 
-def test_the_whole_record_is_verified_whatever_the_namespace():
+def test_full_verification_ignores_the_namespace():
     request = requests.verify("n", "", 7)
     assert (request.namespace, request.agent_id, request.after) == ("", "", 7)
     request = requests.verify("n", "a", 0)
     assert (request.namespace, request.agent_id) == ("n", "a")
 
 
-def test_a_watch_begins_behind_a_commit_ts():
+def test_watch_starts_after_a_commit_ts():
     assert requests.watch("n", "a", "", 0, stale=False).start.commit_ts == 1
     assert requests.watch("n", "a", "p/", 7, stale=True).start.commit_ts == 8
     assert not requests.watch("n", "", "", None, stale=False).HasField("start")
 
 
-def test_a_rule_that_keeps_for_too_long_is_told_the_most():
+def test_excessive_max_age_error_states_the_maximum():
     with pytest.raises(InvalidRequestError, match=r"between 0 and .* \(11,574,074 d\)"):
         CLIENT.set_retention(max_age=1e13)
     for odd in (-1, float("nan"), 10**400, "30d", True):

@@ -48,7 +48,7 @@ def test_every_method_of_the_native_services_has_a_rule():
     assert set(RULES) == {name for service in SERVICES for name in methods(service)}
 
 
-def test_the_first_detour_is_free_and_then_the_waits_grow_to_a_bound():
+def test_first_retry_is_immediate_and_backoff_grows_to_a_bound():
     retry = retry_state(Rule.READ)
     delays = [retry.next_delay_s(BUSY, 0.0) for _ in range(9)]
     assert delays[0] == 0.0
@@ -62,7 +62,7 @@ def test_waits_are_jittered_downwards_by_at_most_half():
     assert all(shorter == longer / 2 for shorter, longer in pairs)
 
 
-def test_an_attempt_is_short_and_longer_after_each_silence():
+def test_attempt_timeout_grows_after_each_timeout():
     retry = retry_state(Rule.READ)
     seen = []
     for _ in range(6):
@@ -77,7 +77,7 @@ def test_no_attempt_outlives_the_deadline():
     assert 0 < retry_state(Rule.OP_ID).timeout_s(31.0) < 0.01
 
 
-def test_what_may_not_be_repeated_has_all_the_time_there_is():
+def test_non_retryable_call_gets_the_full_timeout():
     assert retry_state(Rule.NEVER).timeout_s(10.0) == 20.0
 
 
@@ -87,7 +87,7 @@ def test_at_the_deadline_a_read_raises_its_last_error_with_the_count():
     assert str(error) == "gave up after 30.0 s and 2 attempts; last: busy"
 
 
-def test_a_last_attempt_cut_short_does_not_hide_what_was_told_before():
+def test_shortened_last_attempt_does_not_hide_the_previous_error():
     retry = retry_state(Rule.READ)
     retry.next_delay_s(BUSY, 0.0)
     retry.timeout_s(29.9)
@@ -98,12 +98,12 @@ def test_a_last_attempt_cut_short_does_not_hide_what_was_told_before():
     assert isinstance(final(retry, SILENT, now_s=30.0), errors.DeadlineExceededError)
 
 
-def test_a_wrong_request_is_not_repeated():
+def test_invalid_request_is_not_retried():
     assert final(retry_state(Rule.READ), WRONG) is WRONG.error
 
 
 @pytest.mark.parametrize("failure", [LOST, SILENT])
-def test_a_read_of_unknown_fate_is_simply_repeated(failure):
+def test_read_with_an_unknown_outcome_is_retried(failure):
     assert retry_state(Rule.READ).next_delay_s(failure, 0.0) >= 0
 
 
@@ -117,39 +117,39 @@ class TestCommits:
         assert isinstance(error, errors.TransactionAbortedError)
         assert isinstance(error.cause, errors.ConnectionError)
 
-    def test_no_last_attempt_without_time_puts_a_sure_outcome_in_doubt(self):
+    def test_no_short_last_attempt_puts_a_known_outcome_in_doubt(self):
         soon_s = 30.0 - LAST_ATTEMPT_S / 2
         error = final(retry_state(Rule.OP_ID), BUSY, now_s=soon_s)
         assert type(error) is errors.TransactionAbortedError
 
-    def test_what_is_in_doubt_already_is_asked_about_to_the_last_moment(self):
+    def test_commit_in_doubt_is_retried_until_the_deadline(self):
         soon_s = 30.0 - LAST_ATTEMPT_S / 2
         assert retry_state(Rule.OP_ID).next_delay_s(LOST, soon_s) >= 0
 
-    def test_a_conflict_settles_it_even_after_doubt(self):
+    def test_conflict_resolves_an_unknown_outcome(self):
         assert final(retry_state(Rule.OP_ID), LOST, CONFLICT) is CONFLICT.error
 
-    def test_a_refusal_after_doubt_settles_nothing(self):
+    def test_rejection_does_not_resolve_an_unknown_outcome(self):
         assert isinstance(final(retry_state(Rule.OP_ID), LOST, WRONG), errors.OutcomeUnknownError)
 
-    def test_a_refusal_at_once_is_an_abort_with_its_cause(self):
+    def test_immediate_rejection_is_an_abort_with_its_cause(self):
         error = final(retry_state(Rule.OP_ID), WRONG)
         assert isinstance(error, errors.TransactionAbortedError)
         assert error.cause is WRONG.error
 
-    def test_an_unnamed_failure_of_the_server_is_doubt(self):
+    def test_unspecified_server_failure_is_an_unknown_outcome(self):
         assert isinstance(final(retry_state(Rule.OP_ID), BROKEN), errors.OutcomeUnknownError)
 
-    def test_doubt_of_an_earlier_call_counts(self):
+    def test_unknown_outcome_carries_over_from_an_earlier_call(self):
         error = final(retry_state(Rule.OP_ID, uncertain=True), BUSY, now_s=30.0)
         assert isinstance(error, errors.OutcomeUnknownError)
 
 
-class TestNever:
-    def test_a_definite_refusal_is_followed_to_the_next_node(self):
+class TestNonIdempotentCalls:
+    def test_definite_rejection_is_retried_on_the_next_node(self):
         assert retry_state(Rule.NEVER).next_delay_s(BUSY, 0.0) >= 0
 
-    def test_doubt_ends_it_at_once(self):
+    def test_unknown_outcome_is_not_retried(self):
         error = final(retry_state(Rule.NEVER), LOST)
         assert isinstance(error, errors.UnavailableError)
         assert "may or may not" in str(error)
@@ -161,7 +161,7 @@ class TestFirstContact:
         assert retry.next_delay_s(AWAY, 1.0) >= 0
         assert isinstance(final(retry, AWAY, now_s=FIRST_CONTACT_S), errors.ConnectionError)
 
-    def test_any_contact_gives_it_all_its_time(self):
+    def test_any_contact_allows_the_full_timeout(self):
         retry = retry_state(Rule.READ, contacted=False)
         retry.next_delay_s(BUSY, 1.0)
         assert retry.next_delay_s(AWAY, FIRST_CONTACT_S) >= 0
@@ -175,7 +175,7 @@ def pauses(retry, count, now_s=0.0, jitter=1.0):
     return [retry.pause_s(now_s, jitter) for _ in range(count)]
 
 
-def test_the_last_of_so_many_runs_has_no_pause():
+def test_no_pause_after_the_last_attempt():
     assert pauses(ConflictRetry(1, 100), 1) == [None]
     assert pauses(ConflictRetry(3, 100), 3)[2] is None
     assert None not in pauses(ConflictRetry(3, 100), 2)
@@ -187,12 +187,12 @@ def test_pauses_double_up_to_a_bound_and_keep_their_jitter():
     assert told[-1] == CONFLICT_PAUSE_MAX_S / 2
 
 
-def test_no_run_begins_after_the_deadline():
+def test_no_attempt_starts_after_the_deadline():
     retry = ConflictRetry(99, 10.0)
     assert retry.pause_s(9.0, 1.0) is not None
     assert retry.pause_s(9.999, 1.0) is None
 
 
-def test_less_than_one_run_is_refused():
-    with pytest.raises(errors.InvalidRequestError, match="at least one"):
+def test_fewer_than_one_attempt_is_rejected():
+    with pytest.raises(errors.InvalidRequestError, match="at least 1"):
         ConflictRetry(0, 10.0)

@@ -15,7 +15,7 @@ from statehouse.models.events import (
 from statehouse.models.state import StateResult, datetime_of_us, us_of_datetime
 
 
-def test_first_fields_stand_where_users_expect_them():
+def test_positional_field_order_is_stable():
     result = StateResult({"x": 1}, 2, 3, True)
     assert (result.value, result.version, result.commit_ts, result.exists) == ({"x": 1}, 2, 3, True)
     operation = Operation("k", {"x": 1}, 2)
@@ -26,23 +26,23 @@ def test_first_fields_stand_where_users_expect_them():
 
 
 @given(st.datetimes(min_value=datetime(1970, 1, 1), max_value=datetime(9999, 12, 31)))
-def test_moments_are_exact_to_the_microsecond(naive):
+def test_timestamps_are_exact_to_the_microsecond(naive):
     moment = naive.replace(tzinfo=UTC)
     assert datetime_of_us(us_of_datetime(moment)) == moment
 
 
-def test_a_moment_is_the_same_in_every_time_zone():
+def test_timestamp_is_independent_of_the_time_zone():
     moment = datetime(2026, 1, 1, tzinfo=UTC)
     elsewhere = moment.astimezone(timezone(timedelta(hours=-7)))
     assert us_of_datetime(elsewhere) == us_of_datetime(moment)
 
 
-def test_a_naive_moment_is_refused():
+def test_naive_datetime_is_rejected():
     with pytest.raises(InvalidRequestError, match="time zone"):
         us_of_datetime(datetime(2026, 1, 1))
 
 
-def test_a_result_as_a_dictionary():
+def test_result_to_dict():
     result = StateResult(b"\x00", 1, 2, True, "k", datetime(2026, 1, 1, tzinfo=UTC), 5)
     assert result.to_dict() == {
         "key": "k",

@@ -50,13 +50,13 @@ def hasty(connect, lone, giving_up):
             yield made
 
 
-def test_every_reason_and_every_code_has_a_meaning():
+def test_every_reason_and_code_has_a_mapping():
     assert set(status_codes.REASONS) == set(REASONS)
     assert set(status_codes.CODES) == set(grpc.StatusCode)
 
 
 @pytest.mark.parametrize("table", [status_codes.REASONS, status_codes.CODES])
-def test_only_availability_and_doubt_are_tried_again(table):
+def test_only_unavailability_and_unknown_outcomes_are_retried(table):
     for meaning in table.values():
         if meaning.retry:
             assert issubclass(
@@ -90,7 +90,7 @@ CODES = [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK]
 
 
 @pytest.mark.parametrize("code", CODES, ids=str)
-def test_a_bare_code_raises_its_class_and_never_an_error_of_grpc(lone, hasty, patient, code):
+def test_bare_code_raises_its_sdk_error_and_never_a_grpc_error(lone, hasty, patient, code):
     client = hasty if status_codes.CODES[code].retry else patient
     lone.nodes[0]._scripts.clear()
     lone.nodes[0].script("Get", *[Break(code)] * 50)
@@ -102,7 +102,7 @@ def test_a_bare_code_raises_its_class_and_never_an_error_of_grpc(lone, hasty, pa
     assert caught.value.__suppress_context__
 
 
-def test_details_that_are_not_ours_are_ignored():
+def test_foreign_details_are_ignored():
     class Foreign(grpc.RpcError, grpc.Call):
         def code(self):
             return grpc.StatusCode.NOT_FOUND
@@ -121,14 +121,14 @@ def test_details_that_are_not_ours_are_ignored():
     assert str(failure.error) == "n1 answered NOT_FOUND: gone with lines"
 
 
-def test_an_unknown_reason_of_a_newer_server_goes_by_its_code(lone, hasty):
+def test_unknown_reason_falls_back_to_its_code(lone, hasty):
     lone.nodes[0]._scripts.clear()
     lone.nodes[0].script("Get", *[Reject(999)] * 50)
     with pytest.raises(errors.UnavailableError):
         hasty.get_state("a", "k")
 
 
-def test_a_limit_is_told_with_its_numbers():
+def test_limit_error_has_its_numbers():
     details = common.ErrorDetails(
         reason=common.REASON_TOO_LARGE,
         message="too large",

@@ -53,13 +53,13 @@ def cursor_of(request, operation=0):
     return request.operations[operation].mark
 
 
-class TestTheBeginning:
-    def test_a_cursor_that_exists_is_taken_where_it_stands(self):
+class TestStart:
+    def test_existing_cursor_is_resumed(self):
         session, reader = existing()
         assert (reader.position, reader.version) == (5, 3)
         assert session.requests["Commit"] == []
 
-    def test_a_new_name_is_written_down_at_once(self):
+    def test_new_cursor_is_stored_immediately(self):
         session = ScriptedSession(
             Status=BIRTH * 9,
             GetCursor=[wire.GetCursorResponse()],
@@ -72,13 +72,13 @@ class TestTheBeginning:
         assert (mark.cursor.name, mark.cursor.through, mark.cursor.agent_id) == ("c", 8, "a")
         assert (mark.if_version, mark.if_version_given) == (0, True)
 
-    def test_a_deleted_name_begins_anew_at_the_version_it_has(self):
+    def test_deleted_cursor_is_recreated_at_its_version(self):
         gone = wire.GetCursorResponse(cursor=wire.Cursor(name="c", version=4))
         session = ScriptedSession(Status=BIRTH * 9, GetCursor=[gone], Commit=[done(5)])
         assert begun(session, start=0).version == 5
         assert cursor_of(session.requests["Commit"][0]).if_version == 4
 
-    def test_who_comes_second_takes_what_the_first_made(self):
+    def test_loser_of_a_creation_race_adopts_the_cursor(self):
         session = ScriptedSession(
             Status=BIRTH * 9,
             GetCursor=[wire.GetCursorResponse(), stored(through=2, version=1)],
@@ -87,13 +87,13 @@ class TestTheBeginning:
         assert begun(session, start=0).position == 2
 
     @pytest.mark.parametrize("scope", [{"agent_id": "b"}, {"prefix": "x"}, {"agent_id": ""}])
-    def test_a_name_that_follows_something_else_is_refused(self, scope):
-        with pytest.raises(InvalidRequestError, match="follows agent 'a'"):
+    def test_cursor_with_another_scope_is_rejected(self, scope):
+        with pytest.raises(InvalidRequestError, match="belongs to agent 'a'"):
             begun(ScriptedSession(GetCursor=[stored()]), **scope)
 
 
 class TestAcknowledging:
-    def test_it_moves_the_cursor_by_the_version_that_is_known(self):
+    def test_ack_requires_the_known_cursor_version(self):
         session, reader = existing(done(4), done(5))
         assert session.run(reader._acknowledge_event(session, 7)) == 7
         event = ReplayEvent("t", 9, [])
@@ -101,18 +101,18 @@ class TestAcknowledging:
         marks = [cursor_of(request) for request in session.requests["Commit"]]
         assert [(mark.if_version, mark.cursor.through) for mark in marks] == [(3, 7), (4, 9)]
 
-    def test_what_is_acknowledged_already_stays_so(self):
+    def test_repeated_ack_is_ignored(self):
         session, reader = existing()
         assert session.run(reader._acknowledge_event(session, 4)) == 5
         assert session.requests["Commit"] == []
 
-    def test_another_reader_is_noticed(self):
+    def test_concurrent_subscriber_is_detected(self):
         session, reader = existing(MOVED)
         with pytest.raises(CursorMovedError, match="'c'"):
             session.run(reader._acknowledge_event(session, 7))
         assert reader.position == 5
 
-    def test_an_unknown_outcome_is_learnt_by_the_next_acknowledgement(self, monkeypatch):
+    def test_next_ack_resolves_an_unknown_outcome(self, monkeypatch):
         session, reader = existing(lost(), done(4), done(5))
         deadline_s = session.deadline_s
         monkeypatch.setattr(session, "timeout_s", 0.0)
@@ -124,7 +124,7 @@ class TestAcknowledging:
         assert first.op_id.sequence == again.op_id.sequence
         assert cursor_of(last).if_version == 4
 
-    def test_an_interrupted_one_is_learnt_by_the_next_and_takes_nobody_for_another_reader(self):
+    def test_interrupted_ack_is_not_mistaken_for_another_subscriber(self):
         session, reader = existing(KeyboardInterrupt(), done(4), done(5))
         with pytest.raises(KeyboardInterrupt):
             session.run(reader._acknowledge_event(session, 7))
@@ -133,7 +133,7 @@ class TestAcknowledging:
         assert first.op_id.sequence == again.op_id.sequence
         assert cursor_of(last).if_version == 4
 
-    def test_one_that_the_cluster_has_forgotten_holds_up_no_other(self):
+    def test_ack_with_an_expired_receipt_does_not_block_later_ones(self):
         session, reader = existing(
             lost(), FORGOTTEN, FORGOTTEN, done(4), GetMany=[state.GetManyResponse()]
         )
@@ -143,19 +143,19 @@ class TestAcknowledging:
         assert session.run(reader._acknowledge_event(session, 7)) == 7
         assert cursor_of(session.requests["Commit"][-1]).if_version == 3
 
-    def test_a_point_that_is_refused_leaves_it_as_it_was(self):
+    def test_rejected_position_leaves_the_cursor_unchanged(self):
         session, reader = existing(rejected(InvalidRequestError("future")), done(4))
         with pytest.raises(InvalidRequestError, match="future"):
             session.run(reader._acknowledge_event(session, 999))
         assert session.run(reader._acknowledge_event(session, 7)) == 7
 
     @pytest.mark.parametrize("wrong", [-1, "7", None, True])
-    def test_what_is_no_event_is_refused(self, wrong):
+    def test_invalid_event_is_rejected(self, wrong):
         session, reader = existing()
         with pytest.raises(InvalidRequestError):
             session.run(reader._acknowledge_event(session, wrong))
 
-    def test_a_closed_one_is_over(self):
+    def test_closed_subscription_raises(self):
         session, reader = existing()
         reader.closed = True
         with pytest.raises(StatehouseError, match="closed"):
@@ -165,7 +165,7 @@ class TestAcknowledging:
 
 
 class TestInATransaction:
-    def test_it_moves_with_what_is_written(self):
+    def test_cursor_moves_with_the_commit(self):
         session, reader = existing(state.CommitResponse(commit_ts=50, versions=[1, 4]))
         tx = BaseTransaction("other", None, None)
         tx.write("a", "k", 1)
@@ -176,14 +176,14 @@ class TestInATransaction:
         operation = session.requests["Commit"][0].operations[1]
         assert (operation.namespace, operation.agent_id) == ("n", "")
 
-    def test_it_does_not_move_with_what_is_dropped(self):
+    def test_cursor_does_not_move_on_abort(self):
         _, reader = existing()
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         tx.abort()
         assert reader.position == 5
 
-    def test_several_count_together(self):
+    def test_several_acks_are_combined(self):
         session, reader = existing(state.CommitResponse(commit_ts=50, versions=[4, 5]))
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
@@ -195,7 +195,7 @@ class TestInATransaction:
         marks = [one.mark.cursor.through for one in session.requests["Commit"][0].operations]
         assert marks == [7, 9]
 
-    def test_another_reader_is_noticed(self):
+    def test_concurrent_subscriber_is_detected(self):
         session, reader = existing(MOVED)
         tx = BaseTransaction("n", None, None)
         tx.write("a", "k", 1)
@@ -204,7 +204,7 @@ class TestInATransaction:
             session.run(tx._commit(session))
         assert raised.value.conflicts[0].key == "cursor c"
 
-    def test_another_conflict_is_told_as_what_it_is(self):
+    def test_other_conflicts_are_reported_as_conflicts(self):
         other = Conflict("n", "b", "cursor c", 1, actual_version=2)
         session, reader = existing(rejected(ConflictError("no", (other,))))
         tx = BaseTransaction("n", None, None)
@@ -214,7 +214,7 @@ class TestInATransaction:
         assert type(raised.value) is ConflictError
 
 
-def test_transact_does_not_run_again_for_a_cursor_that_moved(blocking):
+def test_transact_does_not_retry_when_the_cursor_moved(blocking):
     runs = []
 
     def run(tx):
@@ -232,12 +232,12 @@ def test_a_label_in_a_transaction_needs_a_number(blocking):
     for wrong in (0, -1, "then", True):
         with pytest.raises(InvalidRequestError):
             tx.label("a", "name", wrong)
-    with pytest.raises(InvalidRequestError, match="kept by merge"):
+    with pytest.raises(InvalidRequestError, match="reserved for merge"):
         tx.label("a", "merged/b", 1)
     tx.label("a", "name", 1)
 
 
-def test_it_says_where_it_stands():
+def test_repr_shows_the_position():
     _, reader = existing()
     assert repr(reader) == "<SubscriptionReader 'c' of a: through 5>"
     assert reader._change_to(7) == CursorChange("c", 7, "a", "")

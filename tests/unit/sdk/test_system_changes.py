@@ -45,7 +45,7 @@ class TestLabels:
         assert (operation.agent_id, operation.mark.label.commit_ts) == ("a", 9)
 
     def test_commit_ts_zero_cannot_be_labelled(self):
-        with pytest.raises(InvalidRequestError, match="empty beginning"):
+        with pytest.raises(InvalidRequestError, match="empty state"):
             self.set_label(ScriptedSession(Resolve=[resolved(0)]), 0)
 
     @pytest.mark.parametrize("name", ["", "12", "-1", "2024-01-01", "20240101T120000Z", 5, None])
@@ -67,9 +67,9 @@ class TestLabels:
 
     @pytest.mark.parametrize("name", ["merged/a", 'merged-keys/["a","",null]'])
     def test_merge_labels_are_reserved(self, name):
-        with pytest.raises(InvalidRequestError, match="kept by merge"):
+        with pytest.raises(InvalidRequestError, match="reserved for merge"):
             self.set_label(ScriptedSession(), 1, name)
-        with pytest.raises(InvalidRequestError, match="kept by merge"):
+        with pytest.raises(InvalidRequestError, match="reserved for merge"):
             ScriptedSession().run(labels.delete_label(None, transaction(), "a", name))
 
 

@@ -92,7 +92,7 @@ def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
     assert not [span for span in [commit, *ended] if SECRET in span.to_json()]
 
 
-def test_the_attempts_that_failed_are_events_of_the_one_span(traced, fake, spans):
+def test_failed_attempts_are_events_of_one_span(traced, fake, spans):
     traced.put("scout", "goal", 1)
     fake.elect(fake.nodes[1])
     fake.nodes[1].script("Get", Reject(common.REASON_OVERLOADED, SECRET))
@@ -105,7 +105,7 @@ def test_the_attempts_that_failed_are_events_of_the_one_span(traced, fake, spans
     assert SECRET not in span.to_json()
 
 
-def test_a_replay_is_one_span_however_often_it_breaks_and_following_is_none(traced, fake, spans):
+def test_resumed_replay_is_one_span_and_a_watch_has_none(traced, fake, spans):
     for number in range(3):
         traced.put("scout", "goal", number)
     spans()
@@ -119,7 +119,7 @@ def test_a_replay_is_one_span_however_often_it_breaks_and_following_is_none(trac
     assert spans() == []
 
 
-def test_an_error_is_told_by_its_type_only(traced, spans):
+def test_error_is_recorded_by_type_only(traced, spans):
     traced.put("scout", "goal", 1)
     spans()
     with pytest.raises(ConflictError), traced.begin_transaction() as tx:
@@ -131,7 +131,7 @@ def test_an_error_is_told_by_its_type_only(traced, spans):
     assert SECRET not in span.to_json()
 
 
-def test_an_event_leads_to_the_span_of_its_commit(traced, spans):
+def test_event_links_to_the_span_of_its_commit(traced, spans):
     traced.put("scout", "goal", 1, extra={"city": "Paris"})
     (span,) = spans()
     (event,) = traced.replay("scout")
@@ -147,7 +147,7 @@ def test_an_event_leads_to_the_span_of_its_commit(traced, spans):
     assert set(crowded.metadata.extra) == {"long"}
 
 
-def test_a_commit_sent_again_is_the_same_commit(connect, fake, spans, giving_up):
+def test_retried_commit_is_identical(connect, fake, spans, giving_up):
     with connect(fake.url, tracing=True) as client:
         client.put("scout", "goal", 1)
         spans()
@@ -165,7 +165,7 @@ def test_a_commit_sent_again_is_the_same_commit(connect, fake, spans, giving_up)
         assert f"{lost.context.span_id:016x}" in event.metadata.extra["traceparent"]
 
 
-def test_a_commit_asked_for_twice_at_once_is_the_same_commit(fake, spans):
+def test_concurrent_commit_calls_send_identical_requests(fake, spans):
     async def commit():
         async with AsyncStatehouse(fake.url, tracing=True) as client:
             tx = client.begin_transaction()
@@ -175,7 +175,7 @@ def test_a_commit_asked_for_twice_at_once_is_the_same_commit(fake, spans):
     assert asyncio.run(commit()) == [1, 1]
 
 
-def test_what_keeps_a_lease_makes_no_span():
+def test_lease_renewals_have_no_span():
     renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
     taken = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
     assert tracing._attributes("Commit", state.CommitRequest(operations=[renewal])) is None
@@ -183,7 +183,7 @@ def test_what_keeps_a_lease_makes_no_span():
     assert tracing.OPERATION not in told
 
 
-def test_without_opentelemetry_only_tracing_is_refused_and_nothing_else_loads_it(monkeypatch):
+def test_only_tracing_needs_opentelemetry(monkeypatch):
     code = (
         "import sys, statehouse; statehouse.Statehouse();"
         "print([name for name in sys.modules if 'opentelemetry' in name])"

@@ -202,7 +202,7 @@ def test_read_validates_each_query(run_with_client):
 def test_invalid_arguments_leave_the_transaction_usable(run_with_client):
     async def scenario(client):
         tx = client.begin_transaction()
-        with pytest.raises(InvalidRequestError, match="does not begin with the prefix"):
+        with pytest.raises(InvalidRequestError, match="does not start with the prefix"):
             await tx.list_keys("room", prefix="job/", after="a")
         with pytest.raises(InvalidRequestError):
             await tx.scan_prefix("room", "", limit=-1)

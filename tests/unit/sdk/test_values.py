@@ -46,7 +46,7 @@ JSON = st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries(TEXT
 
 
 @given(JSON)
-def test_json_is_read_as_written_with_types_and_order(value):
+def test_json_round_trips_with_types_and_order(value):
     assert same(round_trip(value), value)
 
 
@@ -62,14 +62,14 @@ ANYTHING = st.recursive(LEAVES | ODD, lambda inner: st.lists(inner) | st.diction
 
 
 @given(ANYTHING)
-def test_what_is_waved_through_is_what_the_whole_check_lets_pass(value):
+def test_fast_path_agrees_with_full_validation(value):
     if values._is_plain(value, values._PLAIN_LEVELS):
         values._check(value)
         assert values.encode(value).data == values._ENCODER.encode(value).encode()
 
 
 @given(st.binary())
-def test_bytes_are_read_as_written_and_told_from_text(data):
+def test_bytes_round_trip_and_differ_from_text(data):
     assert values.encode(data) == (data, False)
     assert round_trip(data) == data
 
@@ -97,7 +97,7 @@ class Level(enum.IntEnum):
     HIGH = 3
 
 
-def test_subclasses_are_stored_as_the_plain_type_they_stand_for():
+def test_subclasses_are_stored_as_their_base_type():
     value = collections.OrderedDict(a=Color.RED, b=Level.HIGH, c=(1, 2))
     assert same(round_trip(value), {"a": "red", "b": 3, "c": [1, 2]})
 
@@ -115,7 +115,7 @@ CYCLE.append({"again": CYCLE})
         ({None: 2}, "$", "has the key None"),
         ({"when": datetime.date(2026, 1, 1)}, "$.when", "datetime.date is not a JSON type"),
         ([{1, 2}], "$[0]", "builtins.set is not a JSON type"),
-        ({"odd name": b"x"}, '$["odd name"]', "bytes can be a whole value"),
+        ({"odd name": b"x"}, '$["odd name"]', "bytes can only be the entire value"),
         (CYCLE, "$[0].again", "contains itself"),
         (["fine", "\ud800"], "$[1]", "surrogate"),
         ({"k": {"\udfff": 1}}, "$.k", "surrogate"),
@@ -137,7 +137,7 @@ CYCLE.append({"again": CYCLE})
         "complex",
     ],
 )
-def test_what_cannot_be_stored_exactly_is_refused_with_its_path(value, path, words):
+def test_invalid_value_is_rejected_with_its_path(value, path, words):
     with pytest.raises(InvalidValueError, match=words) as caught:
         values.encode(value)
     assert caught.value.path == path
@@ -159,7 +159,7 @@ def test_nesting_is_allowed_to_its_limit_and_not_beyond():
         values.encode(nested(50_000))
 
 
-def test_a_deep_value_in_a_deep_program_is_refused_and_not_a_crash():
+def test_deep_value_on_a_deep_stack_is_rejected_without_a_crash():
     def descend(levels):
         if levels:
             return descend(levels - 1)
@@ -169,7 +169,7 @@ def test_a_deep_value_in_a_deep_program_is_refused_and_not_a_crash():
         descend(sys.getrecursionlimit() - 200)
 
 
-def test_the_same_object_twice_is_no_cycle():
+def test_shared_object_is_not_a_cycle():
     shared = [1]
     assert round_trip({"a": shared, "b": [shared, shared]}) == {"a": [1], "b": [[1], [1]]}
 
@@ -181,7 +181,7 @@ def test_a_value_too_large_names_the_limit(value):
     assert (caught.value.maximum, caught.value.actual) == (VALUE_BYTES_MAX, VALUE_BYTES_MAX + 2)
 
 
-def test_a_lower_digit_limit_of_the_interpreter_is_an_error_of_ours():
+def test_lower_interpreter_digit_limit_raises_an_sdk_error():
     digits = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     try:

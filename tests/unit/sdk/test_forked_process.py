@@ -52,7 +52,7 @@ def run(url, before, in_child, after=""):
 
 
 @pytest.mark.parametrize("use", ["put(client)", "put(Statehouse(url))", "asyncio.run(look())"])
-def test_no_client_works_in_the_child_of_a_process_with_an_open_one(elsewhere, use):
+def test_no_client_works_in_a_child_forked_with_an_open_client(elsewhere, use):
     child, parent = run(
         elsewhere, "client = Statehouse(url); put(client)", use, "print(put(client))"
     )
@@ -61,7 +61,7 @@ def test_no_client_works_in_the_child_of_a_process_with_an_open_one(elsewhere, u
     assert parent == "2"
 
 
-def test_an_iteration_begun_before_the_fork_goes_on_in_the_parent_only(elsewhere):
+def test_iteration_started_before_the_fork_continues_only_in_the_parent(elsewhere):
     before = "client = Statehouse(url); put(client); put(client); events = client.replay('a')"
     child, parent = run(
         elsewhere, before + "; next(events)", "next(events)", "print(next(events).commit_ts)"
@@ -84,7 +84,7 @@ def test_closing_an_inherited_client_is_harmless(elsewhere):
         "Statehouse(url).list_keys('a')",
     ],
 )
-def test_a_new_client_works_where_none_was_open(elsewhere, before):
+def test_new_client_works_if_none_was_open(elsewhere, before):
     assert run(elsewhere, before, "put(Statehouse(url)) > 0") == ["True"]
 
 
@@ -95,14 +95,14 @@ def test_a_client_not_used_before_the_fork_works_on_both_sides(elsewhere):
     ]
 
 
-def test_the_client_loads_where_no_process_can_be_forked():
+def test_client_imports_on_platforms_without_fork():
     program = "import os; del os.fork, os.register_at_fork; import statehouse; "
     program += "statehouse.Statehouse()"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 @pytest.mark.parametrize("closes", [True, False])
-def test_a_fork_waits_until_grpc_has_ended_its_threads(tmp_path, monkeypatch, closes):
+def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
     """It does so beside us once nobody uses it any more, and holds locks meanwhile."""
     (tmp_path / "7").mkdir()
     comm = tmp_path / "7" / "comm"

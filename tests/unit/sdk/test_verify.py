@@ -82,7 +82,7 @@ def encoded(body):
 
 
 @given(bodies)
-def test_the_bytes_of_an_event_are_read_as_the_server_wrote_them(body):
+def test_body_decodes_as_the_server_encoded_it(body):
     data = encoded(body)
     read = body_of(data)
     assert (read.commit_ts, read.committed_at_us, read.txn_id) == (
@@ -107,14 +107,14 @@ def test_the_bytes_of_an_event_are_read_as_the_server_wrote_them(body):
 
 
 @given(st.binary(max_size=80))
-def test_other_bytes_are_refused_in_words(data):
+def test_invalid_body_is_rejected_with_a_clear_error(data):
     for wrong in (data, b"\x01" + data, b"\x01\x98" + data):
         with pytest.raises(BodyError):
             body_of(wrong)
 
 
 @given(bodies, st.data())
-def test_bytes_cut_short_are_refused(body, data):
+def test_truncated_body_is_rejected(body, data):
     whole = encoded(body)
     with pytest.raises(BodyError):
         body_of(whole[: data.draw(st.integers(0, len(whole) - 1))])
@@ -122,7 +122,7 @@ def test_bytes_cut_short_are_refused(body, data):
         body_of(whole + b"\x00")
 
 
-def test_a_length_that_is_not_there_costs_nothing():
+def test_bogus_length_allocates_nothing():
     with pytest.raises(BodyError):
         body_of(b"\x01\xdd\xff\xff\xff\xff")
     with pytest.raises(BodyError):
@@ -219,20 +219,20 @@ def record(level=2):
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_a_sound_record_is_found_sound(level):
+def test_intact_history_verifies(level):
     events = record(level)
     checked = check_events(events, whole=True)
     assert checked.ok, checked
     assert (checked.events, checked.through, checked.chain_hash) == (8, 8, events[-1].hash)
 
 
-def test_the_events_of_one_agent_need_not_follow_each_other():
+def test_events_of_one_agent_need_not_be_consecutive():
     assert check_events(record()[::2]).ok
     assert check_events(record()[::2], whole=True).bad_commit_ts == 3
     assert check_events(record()[2:], whole=True).ok
 
 
-def test_an_operation_that_is_left_out_is_noticed():
+def test_omitted_operation_is_detected():
     events = record()
     assert not any(map(leaves_out, events))
     (first, *_), proof = events[0].operations, events[0].proof
@@ -286,7 +286,7 @@ def test_a_forged_event_is_the_first_bad_one(what):
 
 
 @pytest.mark.parametrize("number", range(2, 7))
-def test_a_forged_mark_is_noticed(number):
+def test_forged_system_record_is_detected(number):
     events = record()
     changes = {"version": 9} if number == 5 else {}
     mark = events[number].operations[0].mark
@@ -296,25 +296,25 @@ def test_a_forged_mark_is_noticed(number):
     assert check_events(events).bad_commit_ts == number + 1
 
 
-def test_an_event_with_bytes_of_another_is_noticed():
+def test_body_of_another_event_is_detected():
     events = record()
     wrong = replace(events[1], proof=events[2].proof, hash=events[2].hash)
     assert "commit_ts 3" in check_event(wrong)
 
 
-def test_bytes_that_hash_well_and_say_nothing_are_noticed():
+def test_malformed_body_with_a_valid_hash_is_detected():
     body = b"\x01\x98"
     event = replace(record()[0], proof=Proof(GENESIS, body), hash=codec.event_hash(GENESIS, body))
     assert "malformed" in check_event(event)
 
 
-def test_events_out_of_order_or_repeated_are_noticed():
+def test_reordered_or_repeated_events_are_detected():
     events = record()
     assert check_events([events[1], events[0]]).bad_commit_ts == 1
     assert check_events([events[0], events[0]]).bad_commit_ts == 1
 
 
-def test_a_record_cut_and_joined_is_noticed():
+def test_spliced_history_is_detected():
     events = record()
     assert check_events([events[0], *events[2:]], whole=True).bad_commit_ts == 3
     body = events[1].proof.body
@@ -326,41 +326,41 @@ def test_a_record_cut_and_joined_is_noticed():
     assert check_events([events[0], joined]).bad_commit_ts == 2
 
 
-class TestTheChain:
+class TestChain:
     def links(self):
         return [(event.proof.previous_hash, event.proof.body, event.hash) for event in record()]
 
-    def test_it_goes_on_event_by_event(self):
+    def test_advances_event_by_event(self):
         chain = Chain()
         assert [chain.advance(*link) for link in self.links()] == [None] * 8
         assert (chain.commit_ts, chain.chain_hash) == (8, record()[-1].hash)
 
-    def test_it_goes_on_from_any_head(self):
+    def test_starts_from_any_head(self):
         links = self.links()
         chain = Chain(3, links[2][2])
         assert [chain.advance(*link) for link in links[3:]] == [None] * 5
 
-    def test_another_past_is_noticed_at_the_first_event(self):
+    def test_different_history_is_detected_at_the_first_event(self):
         chain = Chain(3, b"\x07" * 32)
         assert "follows" in chain.advance(*self.links()[3])
         assert chain.commit_ts == 3
 
-    def test_a_left_out_event_is_noticed(self):
+    def test_missing_event_is_detected(self):
         chain = Chain()
         chain.advance(*self.links()[0])
         assert chain.advance(*self.links()[2])
 
-    def test_a_wrong_hash_is_noticed(self):
+    def test_wrong_hash_is_detected(self):
         previous, body, _ = self.links()[0]
-        assert "not that of its bytes" in Chain().advance(previous, body, bytes(32))
+        assert "does not match its body" in Chain().advance(previous, body, bytes(32))
 
-    def test_an_event_of_another_number_is_noticed(self):
+    def test_wrong_commit_ts_is_detected(self):
         _, body, _ = self.links()[1]
         its_hash = codec.event_hash(GENESIS, body)
         assert "commit_ts 1" in Chain().advance(GENESIS, body, its_hash)
 
 
-def test_every_kind_of_mark_is_proven_in_a_replay_of_everything():
+def test_every_system_record_type_verifies_in_a_full_replay():
     with Server() as server, server.client() as client:
         client.put("a", "k", 1)
         client.auth.set_user("root", ["admin"])

@@ -25,7 +25,7 @@ def merged(side, choose=None, resolve=None):
 
 
 @given(sides)
-def test_a_change_of_one_side_is_never_lost(side):
+def test_one_sided_change_is_never_lost(side):
     value, in_conflict = merged(side)
     if same(side.source, side.base):
         assert same(value, side.target)
@@ -37,25 +37,25 @@ def test_a_change_of_one_side_is_never_lost(side):
 
 
 @given(sides)
-def test_conflicts_are_the_same_from_either_side(side):
+def test_conflicts_are_symmetric(side):
     turned = MergeConflict(side.key, side.base, side.target, side.source)
     assert merged(side)[1] == merged(turned)[1]
 
 
 @given(leaves, leaves)
-def test_merging_what_is_equal_does_nothing(base, value):
+def test_merging_equal_values_does_nothing(base, value):
     outcome = merge([KeyValues("k", (base,), value, value)], Choices(None, None))
     assert outcome == merge([], Choices(None, None))
 
 
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1), (1, 3), (3, 2)])
-def test_of_two_bases_a_side_must_equal_both_to_be_unchanged(source, target):
+def test_side_must_equal_both_bases_to_be_unchanged(source, target):
     outcome = merge([KeyValues("k", (1, 2), source, target)], Choices(None, None))
     assert (outcome.written, len(outcome.conflicts)) == ((), 1)
 
 
 @given(sides, st.sampled_from(["source", "target"]))
-def test_with_a_side_chosen_nothing_is_left_undecided(side, word):
+def test_choosing_a_side_resolves_every_conflict(side, word):
     value, in_conflict = merged(side, word)
     assert not in_conflict
     if merged(side)[1]:
@@ -76,16 +76,16 @@ def test_a_union_keeps_every_addition_and_every_removal(base, target, source):
 
 
 @given(items, items)
-def test_a_union_with_one_side_unchanged_is_the_other_in_content(base, changed):
+def test_union_with_one_unchanged_side_has_the_items_of_the_other(base, changed):
     for kept in (union(base, changed, base), union(base, base, changed)):
         assert Counter(map(repr, kept)) == Counter(map(repr, changed))
 
 
-def test_a_union_has_the_order_of_the_base_and_then_of_the_additions():
+def test_union_orders_base_items_before_additions():
     assert union([1, 2, 3], [9, 1, 3], [1, 2, 3, 8, 9]) == [1, 3, 9, 8]
 
 
-def test_a_union_of_what_are_no_lists_is_a_conflict():
+def test_union_of_non_lists_is_a_conflict():
     assert merged(MergeConflict("k", [1], ABSENT, [2]), "union")[1]
     assert merged(MergeConflict("k", ABSENT, [1], [2]), "union") == ([2, 1], False)
 
@@ -93,14 +93,14 @@ def test_a_union_of_what_are_no_lists_is_a_conflict():
 CONFLICT = MergeConflict("plan/a", 1, 2, 3)
 
 
-def test_the_longest_prefix_chooses():
+def test_longest_prefix_wins():
     choose = {"": "error", "plan/": "target", "plan/a": "source"}
     assert merged(CONFLICT, choose) == (2, False)
     assert merged(MergeConflict("plan/b", 1, 2, 3), choose) == (3, False)
     assert merged(MergeConflict("goal", 1, 2, 3), choose)[1]
 
 
-def test_a_resolver_is_asked_for_what_nothing_else_decides():
+def test_resolver_handles_the_remaining_conflicts():
     asked = []
 
     def resolve(key, base, ours, theirs):
@@ -113,20 +113,20 @@ def test_a_resolver_is_asked_for_what_nothing_else_decides():
     assert merged(CONFLICT, {"plan/": lambda *_: ABSENT}) == (ABSENT, False)
 
 
-def test_an_error_that_was_chosen_goes_before_the_resolver():
+def test_error_strategy_overrides_the_resolver():
     assert merged(CONFLICT, {"plan/": "error"}, lambda *_: 1)[1]
 
 
 @pytest.mark.parametrize("wrong", ["ours", {"": "theirs"}, {1: "source"}, {"a": None}, 5])
-def test_a_choice_that_is_none_is_refused(wrong):
+def test_invalid_strategy_is_rejected(wrong):
     with pytest.raises(InvalidRequestError):
         Choices(wrong, None)
 
 
-def test_a_resolver_that_is_none_is_refused():
+def test_invalid_resolver_is_rejected():
     with pytest.raises(InvalidRequestError):
         Choices(None, "source")
 
 
-def test_a_conflict_reads_as_its_sides():
+def test_conflict_formats_its_sides():
     assert str(MergeConflict("k", ABSENT, 1, "x")) == "k: base ABSENT, source 1, target 'x'"

@@ -11,7 +11,7 @@ from statehouse import formatting
 MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 
 
-def test_the_time_is_utc_wherever_the_moment_was_told():
+def test_timestamps_are_formatted_in_utc():
     assert (
         formatting.format_ts(MOMENT.astimezone(timezone(timedelta(hours=5))))
         == "2026-03-04 05:06:07Z"
