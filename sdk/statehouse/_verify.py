@@ -34,7 +34,7 @@ class BodyOperation(NamedTuple):
 class BodyAction(NamedTuple):
     """An operation other than a plain write or delete, as it was requested."""
 
-    index: int
+    position: int
     """Its index in the transaction."""
     action: int
     ttl_us: int
@@ -62,8 +62,8 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
 
     def action_names(self) -> list[str]:
         """Return the `Operation.action` of each operation."""
-        action_names = {action.index: ACTIONS.get(action.action, "") for action in self.actions}
-        skipped = {action.index for action in self.actions if action.skipped}
+        action_names = {action.position: ACTIONS.get(action.action, "") for action in self.actions}
+        skipped = {action.position for action in self.actions if action.skipped}
         indexes = range(len(self.operations) + len(skipped))
         return [action_names.get(index, "") for index in indexes if index not in skipped]
 

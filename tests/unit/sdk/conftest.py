@@ -1,4 +1,4 @@
-"""Fixtures of the SDK's tests: a fake cluster that fails on demand, and a client of it."""
+"""SDK fixtures: a fake cluster with fault injection, and clients for it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 
 @pytest.fixture
 def fake():
-    """Three fake nodes; n1 leads."""
+    """Three fake nodes, with n1 as the leader."""
     running = FakeCluster()
     yield running
     running.stop()
@@ -24,13 +24,13 @@ def fake():
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
 def connect(request):
-    """Makes a client, as Statehouse() does: what is told of one client holds for the other."""
+    """A client factory like Statehouse(), so that each test runs against both clients."""
     return request.param
 
 
 @pytest.fixture
 def giving_up(monkeypatch):
-    """Within it calls give up after their first failure, however slow the machine is."""
+    """Makes calls give up after their first failure, regardless of machine speed."""
 
     @contextmanager
     def first_is_last():
@@ -50,14 +50,14 @@ def client(connect, fake):
 
 @pytest.fixture
 def blocking(fake):
-    """As `client`, for threads only."""
+    """Like `client`, but only the synchronous one."""
     with Statehouse(fake.url) as made:
         yield made
 
 
 @pytest.fixture
 def elsewhere():
-    """The url of a fake cluster in a process of its own; a fork of the test leaves it alone."""
+    """The URL of a fake cluster in a separate process, unaffected if the test forks."""
     code = (
         "from tests.fakes.fake_cluster import FakeCluster; import sys;"
         "print(FakeCluster(1).url, flush=True); sys.stdin.read()"

@@ -1,4 +1,4 @@
-"""Many tasks on one stream: what waits goes out together, and everyone gets just their own."""
+"""The asyncio exchange batches concurrent calls and routes each reply to its caller."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _END = object()
 
 
 class Wire:
-    """A channel whose other end is the test: it takes messages, replies, and ends the stream."""
+    """A fake channel through which the test receives messages, replies and ends the stream."""
 
     def __init__(self):
         self.messages = asyncio.Queue()
@@ -47,7 +47,7 @@ class Wire:
         self.end()
 
     def cancel(self):
-        """A write that waits is left waiting, as gRPC leaves those that wait for a connection."""
+        """Leaves a pending write blocked, as gRPC does while it waits for a connection."""
         self.open = False
         self._replies.put_nowait(asyncio.CancelledError())
 
@@ -57,7 +57,7 @@ class Wire:
         self._replies.put_nowait(_END if code is None else grpc.aio.AioRpcError(code, None, None))
 
     async def take(self):
-        """The calls of the next message, which has left now."""
+        """Take the next sent message and return its calls."""
         message = await self.messages.get()
         self.taken.release()
         return state.ExchangeRequest.FromString(message).calls
@@ -84,7 +84,7 @@ class Stream:
 
 
 def on_a_stream(scenario):
-    """The test as a coroutine of a stream, on a loop of its own, within ten seconds."""
+    """Run an async test with a stream on a new event loop, with a 10 s timeout."""
 
     def test(self, monkeypatch):
         async def whole():
@@ -210,8 +210,8 @@ class TestTimeoutsAndCancellation:
     ):
         asked = stream.ask(timeout_s=0.05)
         (call,) = await stream.wire.take()
-        time.sleep(0.3)  # as a task that computes
-        # The loop learns of it a round later, as it does of a socket.
+        time.sleep(0.3)  # Simulates a CPU-bound task.
+        # The loop sees the reply one iteration later, as with a socket.
         asyncio.get_running_loop().call_soon(stream.wire.reply, call.id)
         assert (await asked).id == call.id
 
@@ -323,7 +323,7 @@ class TestStreamEnd:
 
 
 def test_replies_received_before_a_failed_write_are_delivered():
-    """On gRPC itself, which ends a stream for read() as soon as a write has failed."""
+    """Uses real gRPC, where read() reports the end of a stream as soon as a write fails."""
 
     def answer(requests, context):
         for call in state.ExchangeRequest.FromString(next(requests)).calls:

@@ -1,4 +1,4 @@
-"""Which states two agents have in common, for which keys, as lineages and labels tell."""
+"""Finding the states that two agents share, per key range, from lineages and labels."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def label(name, commit_ts):
 
 
 def ancestry(agent_id, at, *forks, **merged):
-    """An agent that was forked from (parent, point), and so on; merged: agents and points."""
+    """Build an ancestry from (parent, point) forks and merged agents with their points."""
     points, child = [], agent_id
     for parent_id, commit_ts in forks:
         points.append(ForkPoint(child, parent_id, commit_ts, commit_ts + 1))
@@ -53,7 +53,7 @@ def test_siblings_share_the_earlier_point():
 
 
 def test_fork_point_before_the_parent_was_created_bounds_all_ancestors():
-    # f was made of g as it was at 3, when g was still p.
+    # f was forked from g at 3, before g diverged from p.
     fork = ancestry("f", 90, ("g", 3), ("p", 7))
     assert common(fork, ancestry("p", 90)) == [("p", 3)]
 

@@ -1,4 +1,4 @@
-"""Many threads on one stream: what waits goes out together, and everyone gets just their own."""
+"""The blocking exchange batches concurrent calls and routes each reply to its caller."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.fakes.fake_cluster import Break, DropResponse, Reject, Stall
 
 
 class Ended(grpc.RpcError, grpc.Call):
-    """The end of a stream, by this code."""
+    """A gRPC error that ends a stream with this code."""
 
     def __init__(self, code):
         self._code = code
@@ -38,7 +38,7 @@ Ended.__abstractmethods__ = frozenset()
 
 
 class Wire:
-    """A channel whose other end is the test: it takes messages, replies, and ends the stream."""
+    """A fake channel through which the test receives messages, replies and ends the stream."""
 
     def __init__(self):
         self._ends = SimpleQueue()
@@ -86,7 +86,7 @@ def exchange(wire):
 
 
 class Asking(threading.Thread):
-    """One call in a thread of its own; `result` is its reply or its error."""
+    """One call in its own thread. `result` is its reply or error."""
 
     def __init__(self, exchange, key="k", timeout_s=60.0):
         super().__init__()
@@ -109,7 +109,7 @@ class Asking(threading.Thread):
 
 
 def answer_together(wire, exchange, count):
-    """So many callers whose calls shared a message, and whose replies did."""
+    """Return callers whose calls shared one message, as did their replies."""
     asking = [Asking(exchange) for _ in range(count)]
     calls = wire.take()
     assert len(calls) == count
@@ -260,7 +260,7 @@ class TestOneStream:
 
 @pytest.fixture
 def client(blocking):
-    """Exchanges of tasks have tests of their own."""
+    """A synchronous client. The asyncio exchange is tested separately."""
     return blocking
 
 
@@ -354,13 +354,13 @@ class TestThroughTheClient:
         client = Statehouse(fake.url, timeout=20)
         put(client)
         fake.nodes[0].script("Get", Stall())
-        told = []
+        errors_seen = []
 
         def work():
             try:
                 client.get_state("a", "k")
             except StatehouseError as error:
-                told.append(str(error))
+                errors_seen.append(str(error))
 
         thread = threading.Thread(target=work)
         thread.start()
@@ -368,7 +368,7 @@ class TestThroughTheClient:
             time.sleep(0.001)
         client.close()
         thread.join(60)
-        assert told == ["this client is closed; create a new Statehouse()"]
+        assert errors_seen == ["this client is closed; create a new Statehouse()"]
 
     def test_no_thread_outlives_its_client(self, fake):
         before = {thread.name for thread in threading.enumerate()}

@@ -1,4 +1,4 @@
-"""Channels: a silent node is noticed on them, and new credentials do not end calls under way."""
+"""Channels detect unresponsive nodes, and reload credentials without failing calls."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_watcher_detects_a_suspended_node(monkeypatch):
             events = client.replay("a", follow=True)
             assert next(events).commit_ts == 1
             os.kill(node.pid, signal.SIGSTOP)
-            # From now on, the first failure is the last.
+            # From here on, the first failure is final.
             monkeypatch.setattr(client._session, "timeout_s", 0.1)
             stopped_s = time.monotonic()
             with pytest.raises(UnavailableError):
@@ -56,12 +56,12 @@ def test_slow_handshake_is_not_treated_as_a_wrong_address():
         with pytest.raises(FailedAttempt, match="is the node suspended") as caught:
             asyncio.run(transport.connect(f"127.0.0.1:{busy.getsockname()[1]}", 60))
         transport.close()
-    # A client that has reached nobody gives up early.
+    # A client that has never reached a node gives up early.
     assert caught.value.reached
 
 
 class Pool(ChannelPool):
-    """Channels that lead nowhere."""
+    """A pool of unconnected fake channels."""
 
     client = "Statehouse"
 

@@ -1,4 +1,4 @@
-"""Commits written by hand are what the message objects would have written."""
+"""The hand-written commit encoder produces the same messages as protobuf."""
 
 from __future__ import annotations
 
@@ -46,18 +46,24 @@ def precondition_bytes(namespace, agent_id, key, kind, number):
     st.dictionaries(st.sampled_from(["actor", "reason", "run_id"]), names),
     txn_ids,
 )
-def test_encoded_commit_matches_the_protobuf_message(writes, demands, op_id, facts, txn_id):
+def test_encoded_commit_matches_the_protobuf_message(
+    writes, demands, op_id, metadata_fields, txn_id
+):
     client_id, born_at, sequence, acknowledged = op_id
     fields = [
         commits.operation(commits.place(namespace, agent_id, key), value)
         for namespace, agent_id, key, value in writes
     ]
     fields += [precondition_bytes(*demand) for demand in demands]
-    fields.append(commits.field(commits.METADATA, state.Metadata(**facts).SerializeToString()))
+    fields.append(
+        commits.field(commits.METADATA, state.Metadata(**metadata_fields).SerializeToString())
+    )
     fields.append(commits.TXN_ID + txn_id.encode())
-    told = commit.commit_request(op_of(client_id, born_at, sequence), acknowledged, fields)
+    encoded_request = commit.commit_request(
+        op_of(client_id, born_at, sequence), acknowledged, fields
+    )
 
-    expected = state.CommitRequest(txn_id=txn_id, metadata=facts)
+    expected = state.CommitRequest(txn_id=txn_id, metadata=metadata_fields)
     expected.op_id.client_id = client_id
     expected.op_id.born_at = born_at
     expected.op_id.sequence = sequence
@@ -69,7 +75,7 @@ def test_encoded_commit_matches_the_protobuf_message(writes, demands, op_id, fac
     for namespace, agent_id, key, kind, number in demands:
         what = {kind: True if kind == "absent" else number}
         expected.preconditions.add(namespace=namespace, agent_id=agent_id, key=key, **what)
-    assert state.CommitRequest.FromString(told) == expected
+    assert state.CommitRequest.FromString(encoded_request) == expected
 
 
 @given(st.integers(1, 2**64 - 1), st.binary(max_size=3000))

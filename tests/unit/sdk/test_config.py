@@ -1,4 +1,4 @@
-"""Settings: argument before environment before default, and wrong ones named."""
+"""Configuration precedence, and errors that name the invalid setting."""
 
 from __future__ import annotations
 

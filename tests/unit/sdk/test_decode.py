@@ -1,4 +1,4 @@
-"""Responses as users get them."""
+"""Decoding responses into models."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def test_times_lists_and_nested_messages_are_decoded_by_name():
     token = state_pb2.AccessToken(token_id="t", digest="d")
     mark = state_pb2.UserMark(name="ada", roles=["reader"], tokens=[token])
     message = access_pb2.AccessUser(user=mark, version=2, commit_ts=9, committed_at_us=1_000_000)
-    moment = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
-    ada = User("ada", ("reader",), (AccessToken("t", "d"),), 2, 9, moment)
+    timestamp = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+    ada = User("ada", ("reader",), (AccessToken("t", "d"),), 2, 9, timestamp)
     assert decode.as_read(message) == ada
     assert decode.as_read(access_pb2.AccessUser(user=mark)).committed_at is None
 
@@ -31,5 +31,5 @@ def test_times_lists_and_nested_messages_are_decoded_by_name():
 def test_fields_missing_from_the_response_come_from_the_request():
     fork = history_pb2.ForkPoint(agent_id="b", parent_id="a", commit_ts=3, forked_at=4)
     response = history_pb2.LineageResponse(ancestry=[fork])
-    told = decode.to_model(Lineage, response, history_pb2.LineageRequest(agent_id="b"))
-    assert told == Lineage("b", (ForkPoint("b", "a", 3, 4),), ())
+    model = decode.to_model(Lineage, response, history_pb2.LineageRequest(agent_id="b"))
+    assert model == Lineage("b", (ForkPoint("b", "a", 3, 4),), ())

@@ -1,4 +1,4 @@
-"""Differences: exact, told by path, and enough to turn the one value into the other."""
+"""Diffs are exact, addressed by path, and sufficient to rebuild the new value."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ values = st.recursive(
 
 
 def apply(changes, value):
-    """Makes the changes, one after the other."""
+    """Apply the changes in order."""
     value = copy.deepcopy(value)
     for change in changes:
         if not change.steps:
             value = copy.deepcopy(change.after)
             continue
-        place = value
+        container = value
         for step in change.steps[:-1]:
-            place = place[step]
+            container = container[step]
         last = change.steps[-1]
         if change.kind == "removed":
-            del place[last]
-        elif change.kind == "added" and isinstance(place, list):
-            assert last == len(place), "what is added to a list goes to its end"
-            place.append(copy.deepcopy(change.after))
+            del container[last]
+        elif change.kind == "added" and isinstance(container, list):
+            assert last == len(container), "what is added to a list goes to its end"
+            container.append(copy.deepcopy(change.after))
         else:
-            place[last] = copy.deepcopy(change.after)
+            container[last] = copy.deepcopy(change.after)
     return value
 
 
@@ -81,38 +81,38 @@ def test_reverse_diff_has_the_same_paths(before, after):
     assert {(path, turned[kind]) for path, kind in there} == back
 
 
-def told(before, after):
+def paths(before, after):
     return [(change.path, change.kind) for change in json_diff(before, after)]
 
 
 def test_path_format():
     before = {"plan": {"steps": [{"name": "a"}, {"name": "b"}, {"name": "c"}]}, "odd name": 1}
     after = {"plan": {"steps": [{"name": "a"}, {"name": "b"}, {"name": "d"}]}, "odd name": 2}
-    assert told(before, after) == [("plan.steps[2].name", "changed"), ('["odd name"]', "changed")]
+    assert paths(before, after) == [("plan.steps[2].name", "changed"), ('["odd name"]', "changed")]
 
 
 def test_path_may_start_with_an_index_or_be_empty():
-    assert told([1], [2]) == [("[0]", "changed")]
-    assert told(1, [1]) == [("", "changed")]
-    assert told(ABSENT, {"a": 1}) == [("", "added")]
-    assert told(b"one", b"two") == [("", "changed")]
-    assert told(b"one", "one") == [("", "changed")]
+    assert paths([1], [2]) == [("[0]", "changed")]
+    assert paths(1, [1]) == [("", "changed")]
+    assert paths(ABSENT, {"a": 1}) == [("", "added")]
+    assert paths(b"one", b"two") == [("", "changed")]
+    assert paths(b"one", "one") == [("", "changed")]
 
 
 def test_lists_are_compared_by_index_and_shrink_from_the_end():
-    assert told([1, 2, 3, 4], [1, 9]) == [
+    assert paths([1, 2, 3, 4], [1, 9]) == [
         ("[1]", "changed"),
         ("[3]", "removed"),
         ("[2]", "removed"),
     ]
-    assert told([1], [1, 2, 3]) == [("[1]", "added"), ("[2]", "added")]
+    assert paths([1], [1, 2, 3]) == [("[1]", "added"), ("[2]", "added")]
 
 
 @pytest.mark.parametrize(
     ("one", "other"), [(1, 1.0), (1, True), (0, False), (0.0, -0.0), (None, False), ("1", 1)]
 )
 def test_equal_looking_values_of_different_types_differ(one, other):
-    assert told({"a": one}, {"a": other}) == [("a", "changed")]
+    assert paths({"a": one}, {"a": other}) == [("a", "changed")]
 
 
 def test_none_differs_from_absent():
@@ -181,14 +181,14 @@ def test_newline_in_a_key_is_escaped():
 
 
 def test_diff_converts_to_json():
-    told = json.loads(diff(CHANGED, ADDED, REMOVED).to_json())
-    assert (told["a"], told["b"]) == (11, 12)
-    assert [key["kind"] for key in told["keys"]] == ["changed", "added", "removed"]
-    assert told["keys"][0]["fields"] == [
+    document = json.loads(diff(CHANGED, ADDED, REMOVED).to_json())
+    assert (document["a"], document["b"]) == (11, 12)
+    assert [key["kind"] for key in document["keys"]] == ["changed", "added", "removed"]
+    assert document["keys"][0]["fields"] == [
         {"path": "a", "kind": "changed", "before": 1, "after": 2},
         {"path": "b[1]", "kind": "added", "after": 2},
     ]
-    assert told["keys"][2]["before"]["value_base64"] == "AA=="
+    assert document["keys"][2]["before"]["value_base64"] == "AA=="
 
 
 def test_absent_is_a_falsy_singleton():

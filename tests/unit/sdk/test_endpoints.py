@@ -1,4 +1,4 @@
-"""The next node: the presumed leader, else all in turn, those that failed last."""
+"""Node selection: the presumed leader, then round robin, with failed nodes last."""
 
 from __future__ import annotations
 

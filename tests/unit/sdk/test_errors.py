@@ -1,4 +1,4 @@
-"""The tree of errors: as drawn, catchable as users expect, and picklable."""
+"""The exception hierarchy matches its documentation, and errors can be pickled."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLASSES = [
 
 
 def drawn_tree():
-    """Class name -> name of its parent, as the page about errors draws it."""
+    """Map each class name to its parent's, as drawn in docs/sdk/errors.md."""
     parents, trail = {}, []
     for line in PAGE.read_text("utf-8").splitlines():
         match = re.match(r"\| ([│├└ ]*)`(\w+Error)` \|", line)
@@ -84,5 +84,5 @@ def test_connection_error_is_not_the_builtin():
         ),
     ],
 )
-def test_conflict_formats_as_a_sentence(facts, text):
-    assert str(errors.Conflict("n", "a", "k", **facts)) == f"n/a/k: {text}"
+def test_conflict_formats_as_a_sentence(attributes, text):
+    assert str(errors.Conflict("n", "a", "k", **attributes)) == f"n/a/k: {text}"

@@ -1,4 +1,4 @@
-"""Events: their readable lines, their JSON, and the state they add up to."""
+"""Formatting events as text and JSON, and rebuilding state from them."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 WHEN = "2026-03-04 05:06:07Z  ts=34"
 
 
-def event(*operations, **facts):
-    facts = {"agent_id": "agent-1", "committed_at": MOMENT} | facts
-    return ReplayEvent("0123456789abcdef", 34, list(operations), **facts)
+def event(*operations, **fields):
+    fields = {"agent_id": "agent-1", "committed_at": MOMENT} | fields
+    return ReplayEvent("0123456789abcdef", 34, list(operations), **fields)
 
 
-def pretty(*operations, **facts):
-    return list(format_event_pretty(event(*operations, **facts)))
+def pretty(*operations, **fields):
+    return list(format_event_pretty(event(*operations, **fields)))
 
 
 def test_a_line_has_time_agent_operation_key_version_and_summary():
@@ -100,19 +100,19 @@ def test_verbose_shows_transaction_index_and_full_value():
 
 
 def test_printing_an_event_gives_its_lines():
-    told = event(Operation("k", 1, 1), Operation("l", 2, 1))
-    assert repr(told).splitlines() == list(format_event_pretty(told))
+    result = event(Operation("k", 1, 1), Operation("l", 2, 1))
+    assert repr(result).splitlines() == list(format_event_pretty(result))
     assert "0123456789abcdef" in repr(event())
 
 
 def test_to_dict_is_json_with_the_documented_fields():
-    told = event(
+    result = event(
         Operation("k", {"x": "ä"}, 1),
         Operation("raw", b"\xff", 2),
         metadata=Metadata(actor="me"),
         hash=b"\x01",
     )
-    assert json.loads(json.dumps(told.to_dict())) == {
+    assert json.loads(json.dumps(result.to_dict())) == {
         "txn_id": "0123456789abcdef",
         "commit_ts": 34,
         "committed_at": "2026-03-04T05:06:07.000890+00:00",
@@ -128,9 +128,9 @@ def test_to_dict_is_json_with_the_documented_fields():
 
 
 def test_multi_agent_replay_shows_the_agent_of_each_operation():
-    told = event(Operation("k", 1, 1, namespace="n", agent_id="b"), agent_id="")
-    assert told.to_dict()["operations"][0]["agent_id"] == "b"
-    assert "agent=b" in repr(told)
+    result = event(Operation("k", 1, 1, namespace="n", agent_id="b"), agent_id="")
+    assert result.to_dict()["operations"][0]["agent_id"] == "b"
+    assert "agent=b" in repr(result)
 
 
 # -- The state after some events

@@ -1,4 +1,4 @@
-"""Explanations as trees, and marks as lines."""
+"""Formatting explanations as trees, and system records as lines."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_a_long_chain_of_causes_is_shown():
 
 
 def test_large_commit_shows_only_some_keys():
-    many = tuple(Operation(f"k{place}", None, 1, agent_id="a") for place in range(9))
+    many = tuple(Operation(f"k{index}", None, 1, agent_id="a") for index in range(9))
     root = commit(9)
     root = ExplainedCommit(9, root.committed_at, "t", Metadata(), (*many, *root.operations), (), 0)
     (line,) = explained(root).tree()
@@ -112,9 +112,9 @@ def test_causes_and_reads_can_be_walked():
         ("gone", None),
     ]
     assert WHOLE.causes_of(WHOLE.commits[7]) == []
-    told = WHOLE.to_dict()
-    assert [one["commit_ts"] for one in told["commits"]] == [9, 8, 7, 5]
-    assert told["commits"][0]["reads"][0]["key"] == "plan"
+    result = WHOLE.to_dict()
+    assert [one["commit_ts"] for one in result["commits"]] == [9, 8, 7, 5]
+    assert result["commits"][0]["reads"][0]["key"] == "plan"
 
 
 def test_system_records_have_their_own_lines():

@@ -1,4 +1,4 @@
-"""The client against nodes that refuse, break, stall and lose answers: exactly once, or said so."""
+"""Under node failures, a commit runs exactly once or its outcome is reported as unknown."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def put(client, key="k", value=1):
 
 @pytest.fixture
 def impatient(connect, fake):
-    """A client whose calls are over after 4 s."""
+    """A client with a 4 s timeout."""
     with connect(fake.url) as made:
         put(made, "warm up")
         made._session.timeout_s = 4.0
@@ -81,7 +81,7 @@ class TestFindingTheLeader:
         founders = list(fake.nodes)
         with connect(fake.url) as client:
             put(client)
-            # The change of leaders alone is reason enough to ask who the members are.
+            # A leader change alone triggers a refresh of the member list.
             monkeypatch.setattr(session, "MEMBERS_AGE_S_MAX", 3600.0)
             monkeypatch.setattr(session, "MEMBERS_AGE_IN_DOUBT_S_MAX", 0.0)
             fake.nodes += [FakeNode(fake, "n4"), FakeNode(fake, "n5")]
@@ -146,7 +146,7 @@ class TestFindingTheLeader:
         put(client)
         fake.nodes[0].script("Get", Stall())
         fake.elect(fake.nodes[1])
-        # It would be silent for as long as the client waits.
+        # The node would stay silent for the client's entire timeout.
         assert client.get_state("a", "k").value == 1
 
     def test_hints_to_an_unresponsive_leader_are_not_followed(self, client, fake):
@@ -156,8 +156,8 @@ class TestFindingTheLeader:
         got = []
         reader = threading.Thread(target=lambda: got.append(client.get_state("a", "k").value))
         reader.start()
-        # They notice a little later than the client does, and name the silent one meanwhile: for
-        # longer than a node rests that just broke off.
+        # Followers detect the failure later than the client, and keep redirecting to the silent
+        # leader for longer than the backoff after a broken connection.
         eventually(lambda: elected.count("Get") and other.count("Get"), what="both asked")
         noticed_s = time.monotonic() + 4 * AVOID_FIRST_S
         eventually(lambda: time.monotonic() > noticed_s)
@@ -313,7 +313,7 @@ class TestExactlyOnce:
         assert set(fake.state.executed.values()) == {1}
 
     def test_rejection_until_the_deadline_is_a_retryable_abort(self, impatient, fake, monkeypatch):
-        # Long enough for the last refusal to come, however busy the machine is.
+        # Long enough for the last rejection to arrive, even on a busy machine.
         monkeypatch.setattr(retry, "LAST_ATTEMPT_S", 1.0)
         fake.elect(None)
         tx = impatient.begin_transaction()
@@ -382,9 +382,7 @@ class TestExpiredIdentity:
     def test_commit_in_doubt_is_not_resent_under_a_new_identity(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
-        with pytest.raises(
-            OutcomeUnknownError, match="read the keys that it would have written"
-        ) as raised:
+        with pytest.raises(OutcomeUnknownError, match="read the keys that it would") as raised:
             put(client)
         assert raised.value.is_final
         assert fake.state.commit_ts == 2
@@ -421,10 +419,10 @@ class TestNonIdempotentCalls:
         assert fake.removed == ["n3"]
 
     def test_membership_change_skips_a_removed_node(self, client, fake):
-        refusal = Reject(common.REASON_REMOVED, "was removed")
-        fake.nodes[0].script("AddMember", refusal)
+        rejection = Reject(common.REASON_REMOVED, "was removed")
+        fake.nodes[0].script("AddMember", rejection)
         assert [step.phase for step in client.cluster.add_member("p")][-1] == "voting"
-        fake.nodes[0].script("RemoveMember", refusal)
+        fake.nodes[0].script("RemoveMember", rejection)
         client.cluster.remove_member("n3")
         assert fake.removed == ["n3"]
 
@@ -438,7 +436,7 @@ class TestNonIdempotentCalls:
 
 class TestManyThreads:
     def test_commits_under_failures_are_each_executed_once(self, connect, fake):
-        """Every acknowledged commit once, every "nothing was committed" never."""
+        """Each acknowledged commit is applied once, and no aborted commit is applied."""
         outcomes = {}
 
         def work(client, number):
@@ -475,7 +473,7 @@ class TestManyThreads:
         assert max(executed.values()) == 1
 
     def test_sent_commit_is_never_reported_as_unsent(self, connect, fake, giving_up, monkeypatch):
-        """All break at once on one connection; whichever breaks first must not mislead the rest."""
+        """All calls on a connection fail at once. The first must not misclassify the rest."""
         monkeypatch.setattr(retry.RetryState, "_attempt_timeout_s", 60.0)
         outcomes = []
 

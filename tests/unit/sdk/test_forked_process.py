@@ -1,4 +1,4 @@
-"""A forked child refuses, in words, what gRPC would crash or hang on."""
+"""A forked child raises a clear error where gRPC would crash or hang."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statehouse._transport.blocking_exchange import Exchange
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
-# Each scenario has an interpreter of its own: other tests leave gRPC running in this one.
+# Each scenario runs in a new interpreter, because other tests leave gRPC running in this one.
 SCENARIO = """
 import asyncio, os, sys
 from statehouse import AsyncStatehouse, ForkedProcessError, Statehouse
@@ -44,7 +44,7 @@ os.waitpid(child, 0)
 
 
 def run(url, before, in_child, after=""):
-    """What the child and then the parent print."""
+    """Return the output of the child, then of the parent."""
     code = SCENARIO.format(before=before, in_child=in_child, after=after)
     command = [sys.executable, "-W", "ignore", "-c", code, url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
@@ -103,7 +103,7 @@ def test_client_imports_on_platforms_without_fork():
 
 @pytest.mark.parametrize("closes", [True, False])
 def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
-    """It does so beside us once nobody uses it any more, and holds locks meanwhile."""
+    """gRPC stops its threads in the background after its last use, holding locks meanwhile."""
     (tmp_path / "7").mkdir()
     comm = tmp_path / "7" / "comm"
     comm.write_text("event_engine\n")

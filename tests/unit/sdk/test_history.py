@@ -1,4 +1,4 @@
-"""History is read on, pinned, whatever breaks; proofs are computed here and believe nobody."""
+"""History reads resume at a pinned point after failures, and the client verifies proofs."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def page(*versions, served_at=100):
 
 def versions_of(session, **options):
     request = requests.build(wire.VersionsRequest, namespace="n", agent_id="a", key="k", **options)
-    return [told.version for told in session.collect(history.versions(session, request))]
+    return [row.version for row in session.collect(history.versions(session, request))]
 
 
 class TestVersions:
-    def test_they_go_on_after_the_last_that_was_told(self):
+    def test_resume_after_the_last_delivered_version(self):
         session = ScriptedSession(
             Versions=[
                 [page(version(1)), page(version(2)), lost()],
@@ -52,14 +52,14 @@ class TestVersions:
         assert versions_of(session) == [1, 2, 3, 4]
         assert [asked.after_version for asked in session.requests["Versions"]] == [0, 2]
 
-    def test_newest_first_they_go_on_downwards(self):
+    def test_reverse_resumes_downwards(self):
         session = ScriptedSession(
             Versions=[[page(version(4), version(3)), lost()], [page(version(2))]]
         )
         assert versions_of(session, newest_first=True) == [4, 3, 2]
         assert session.requests["Versions"][1].after_version == 3
 
-    def test_versions_made_meanwhile_are_left_out(self):
+    def test_concurrently_written_versions_are_omitted(self):
         session = ScriptedSession(
             Versions=[
                 [page(version(1), served_at=15), lost()],
@@ -68,13 +68,13 @@ class TestVersions:
         )
         assert versions_of(session) == [1]
 
-    def test_what_told_nothing_yet_begins_anew(self):
+    def test_restart_if_nothing_was_delivered(self):
         session = ScriptedSession(
             Versions=[[page(served_at=5), lost()], [page(version(1), served_at=20)]]
         )
         assert versions_of(session) == [1]
 
-    def test_a_limit_counts_what_was_told_before(self):
+    def test_limit_counts_versions_delivered_before_the_failure(self):
         session = ScriptedSession(
             Versions=[
                 [page(version(1, 10), version(2, 10)), lost()],
@@ -84,7 +84,7 @@ class TestVersions:
         assert versions_of(session, limit=3) == [1, 2, 3]
         assert session.requests["Versions"][1].limit == 1
 
-    def test_a_reached_limit_asks_no_more(self):
+    def test_no_request_is_sent_after_the_limit_is_reached(self):
         session = ScriptedSession(Versions=[[page(version(1), version(2)), lost()]])
         assert versions_of(session, limit=2) == [1, 2]
 
@@ -97,7 +97,7 @@ class TestVersions:
         assert [asked.end.commit_ts for asked in session.requests["Versions"]] == [30, 30]
         assert session.requests["Resolve"][0].at.label == "then"
 
-    def test_it_raises_when_nothing_answers(self, monkeypatch):
+    def test_raises_when_no_node_responds(self, monkeypatch):
         session = ScriptedSession(Versions=[lost() for _ in range(1000)])
         monkeypatch.setattr(session, "timeout_s", 0.0)
         with pytest.raises(UnavailableError):
@@ -108,8 +108,8 @@ class TestVersions:
 
 
 def events(*numbers, served_at=None):
-    told = [state.Event(commit_ts=number) for number in numbers]
-    return state.ReplayResponse(events=told, served_at=served_at or numbers[-1])
+    items = [state.Event(commit_ts=number) for number in numbers]
+    return state.ReplayResponse(events=items, served_at=served_at or numbers[-1])
 
 
 def empty(served_at):
@@ -117,24 +117,24 @@ def empty(served_at):
 
 
 def watched(session, after, **options):
-    """What a watch tells until its script breaks for good."""
+    """Return what a watch yields until its script ends with a final error."""
     request = requests.watch("n", "a", "", after, stale=False)
     plan = replay.events(session, request, from_now=after is None, **options)
-    told = session.collect(plan, ends=(PointOutOfRangeError,))
-    return [item if isinstance(item, Progress) else item.commit_ts for item in told]
+    items = session.collect(plan, ends=(PointOutOfRangeError,))
+    return [item if isinstance(item, Progress) else item.commit_ts for item in items]
 
 
 END = rejected(PointOutOfRangeError("the end of the script"))
 
 
 class TestWatch:
-    def test_it_goes_on_behind_the_last_event(self):
+    def test_resumes_after_the_last_event(self):
         session = ScriptedSession(Replay=[[events(3), events(5), lost()], [events(5, 7), END]])
         assert watched(session, 2) == [3, 5, 7]
         assert [asked.start.commit_ts for asked in session.requests["Replay"]] == [3, 6]
         assert all(asked.follow for asked in session.requests["Replay"])
 
-    def test_from_the_beginning_only_what_was_trimmed_before_is_passed_over(self):
+    def test_watch_from_zero_skips_only_previously_trimmed_events(self):
         session = ScriptedSession(
             Resolve=[wire.ResolveResponse(commit_ts=9)],
             Replay=[[events(3), lost()], [events(9), lost()], [events(12), END]],
@@ -142,21 +142,21 @@ class TestWatch:
         assert watched(session, 0) == [3, 9, 12]
         assert [asked.what_is_left for asked in session.requests["Replay"]] == [True, True, False]
 
-    def test_what_is_told_to_be_empty_is_not_asked_for_again(self):
+    def test_range_reported_as_empty_is_not_requested_again(self):
         session = ScriptedSession(Replay=[[events(3), empty(40), lost()], [events(41), END]])
         assert watched(session, 2) == [3, 41]
         assert session.requests["Replay"][1].start.commit_ts == 41
 
-    def test_without_a_point_it_begins_now(self):
+    def test_starts_now_by_default(self):
         session = ScriptedSession(
             Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=[[events(10), END]]
         )
         assert watched(session, None) == [10]
         (asked,) = session.requests["Replay"]
-        # Nothing that is trimmed from now on may be left out in silence.
+        # From here on, trimmed events must not be skipped silently.
         assert (asked.start.commit_ts, asked.what_is_left) == (10, False)
 
-    def test_a_stale_one_asks_no_leader_where_now_is(self):
+    def test_stale_watch_does_not_ask_the_leader_for_its_start(self):
         resolved = wire.ResolveResponse(commit_ts=9)
         session = ScriptedSession(Resolve=[resolved], Replay=[[events(10), END]])
         request = requests.watch("n", "a", "", None, stale=True)
@@ -165,16 +165,16 @@ class TestWatch:
         )
         assert session.requests["Resolve"][0].consistency == common.CONSISTENCY_STALE
 
-    def test_the_last_are_sought_again_only_if_it_broke_off_while_seeking(self):
+    def test_last_is_resent_only_if_the_search_was_interrupted(self):
         answers = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
         session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=answers)
         plan = replay.events(session, requests.replay("n", "a", last=1, follow=True))
-        told = session.collect(plan, ends=(PointOutOfRangeError,))
-        assert [event.commit_ts for event in told] == [8, 9]
+        items = session.collect(plan, ends=(PointOutOfRangeError,))
+        assert [event.commit_ts for event in items] == [8, 9]
         _, again, after = session.requests["Replay"]
         assert (again.last, after.last, after.start.commit_ts) == (1, 0, 8)
 
-    def test_when_a_node_ends_the_stream_the_next_has_the_whole_timeout(self, monkeypatch):
+    def test_timeout_restarts_when_a_node_ends_the_stream(self, monkeypatch):
         now_s = 0.0
         clock = SimpleNamespace(monotonic=lambda: now_s)
         monkeypatch.setattr(sessions, "time", clock)
@@ -191,7 +191,7 @@ class TestWatch:
             session.run(read_slowly())
         assert seen == [1, 2]
 
-    def test_progress_is_told_between_events(self):
+    def test_progress_is_reported_between_events(self):
         session = ScriptedSession(Replay=[[empty(2), events(3, 5, served_at=6), empty(40), END]])
         assert watched(session, 1, progress=True) == [
             Progress(2),
@@ -209,12 +209,12 @@ class TestReplayBounds:
             Replay=[[events(3), lost()], [events(5)]],
         )
         request = requests.replay("n", "a", None, "then")
-        told = session.collect(replay.events(session, request))
-        assert [event.commit_ts for event in told] == [3, 5]
+        items = session.collect(replay.events(session, request))
+        assert [event.commit_ts for event in items] == [3, 5]
         assert [asked.end.commit_ts for asked in session.requests["Replay"]] == [7, 7]
 
 
-# -- Proofs of extension
+# -- Consistency proofs
 
 
 def link(number, previous):
@@ -249,7 +249,7 @@ def messages(*links):
 OLD = Head(2, LINKS[1].hash)
 
 
-class TestProofOfExtension:
+class TestVerifyConsistency:
     def test_a_longer_history_is_an_extension(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
         assert proving(session, OLD).commit_ts == 6
@@ -257,11 +257,11 @@ class TestProofOfExtension:
         assert (asked.start.commit_ts, asked.end.commit_ts, asked.proof_only) == (3, 6, True)
         assert (asked.namespace, asked.agent_id) == ("", "")
 
-    def test_the_same_history_needs_nothing_fetched(self):
+    def test_unchanged_history_fetches_nothing(self):
         session = ScriptedSession(Resolve=[at(2)], Replay=[])
         assert proving(session, OLD).chain_hash == OLD.chain_hash
 
-    def test_it_goes_on_where_a_stream_broke_off(self):
+    def test_resumes_an_interrupted_stream(self):
         session = ScriptedSession(
             Resolve=[at(6)], Replay=[[*messages(*LINKS[2:4]), lost()], messages(*LINKS[4:])]
         )
@@ -279,30 +279,30 @@ class TestProofOfExtension:
         ],
         ids=["another past", "one left out", "cut short", "one skipped", "nothing"],
     )
-    def test_anything_else_names_the_first_commit_that_does_not_fit(self, told, bad):
-        session = ScriptedSession(Resolve=[at(6)], Replay=[told])
+    def test_mismatch_names_the_first_bad_commit(self, items, bad):
+        session = ScriptedSession(Resolve=[at(6)], Replay=[items])
         with pytest.raises(HistoryRewrittenError) as raised:
             proving(session, OLD)
         assert raised.value.commit_ts == bad
 
-    def test_another_past_of_the_kept_head_is_noticed(self):
+    def test_different_history_before_the_head_is_detected(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
             proving(session, Head(2, b"\x05" * 32))
         assert raised.value.commit_ts == 3
 
-    def test_another_head_of_the_same_length_is_noticed(self):
+    def test_different_head_at_the_same_commit_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError):
             proving(session, Head(2, b"\x05" * 32))
 
-    def test_a_shorter_history_is_noticed(self):
+    def test_shorter_history_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError) as raised:
             proving(session, Head(5, LINKS[4].hash))
         assert raised.value.commit_ts == 3
 
-    def test_the_kept_head_of_a_cluster_that_was_restored_since_says_so(self):
+    def test_head_from_before_a_restore_reports_the_restore(self):
         kept = Head(5, LINKS[4].hash, cluster_id="before")
         status = StatusResponse(lifecycle="serving", restored_from="before", restored_at=2)
         session = ScriptedSession(Resolve=[at(2)], Status=[status])
@@ -312,7 +312,7 @@ class TestProofOfExtension:
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
         assert proving(session, replace(OLD, cluster_id="before")).cluster_id == "now"
 
-    def test_an_end_that_is_not_that_of_the_chain_is_noticed(self):
+    def test_head_that_does_not_match_the_chain_is_detected(self):
         lying = wire.ResolveResponse(commit_ts=6, chain_hash=b"\x01" * 32)
         session = ScriptedSession(Resolve=[lying], Replay=[messages(*LINKS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
@@ -325,22 +325,22 @@ class TestVerify:
         request = requests.verify("n", "", 0)
         return session.collect(history.verify(session, request, address))
 
-    def test_it_tells_each_step_with_the_node_that_took_it(self):
+    def test_each_report_names_its_node(self):
         steps = [wire.VerifyResponse(events=1), wire.VerifyResponse(events=2, finished=True)]
-        told = self.collect(ScriptedSession(Verify=[steps]), "127.0.0.1:9")
-        assert [(one.events, one.finished, one.address) for one in told] == [
+        items = self.collect(ScriptedSession(Verify=[steps]), "127.0.0.1:9")
+        assert [(one.events, one.finished, one.address) for one in items] == [
             (1, False, "127.0.0.1:9"),
             (2, True, "127.0.0.1:9"),
         ]
-        assert told[-1].ok
+        assert items[-1].ok
 
-    def test_a_fault_is_told_and_not_raised(self):
+    def test_mismatch_is_reported_and_not_raised(self):
         step = wire.VerifyResponse(events=2, bad_commit_ts=3, fault="why", finished=True)
-        (told,) = self.collect(ScriptedSession(Verify=[[step]]))
-        assert (told.ok, told.bad_commit_ts, told.fault) == (False, 3, "why")
-        assert told.to_dict()["ok"] is False
+        (report,) = self.collect(ScriptedSession(Verify=[[step]]))
+        assert (report.ok, report.bad_commit_ts, report.fault) == (False, 3, "why")
+        assert report.to_dict()["ok"] is False
 
-    def test_without_an_address_it_skips_a_node_that_is_down(self):
+    def test_skips_a_down_node_if_no_address_is_given(self):
         session = ScriptedSession(Verify=[[lost()], [wire.VerifyResponse(finished=True)]])
         (result,) = self.collect(session)
         assert result.ok
@@ -349,11 +349,11 @@ class TestVerify:
         with pytest.raises(UnavailableError):
             self.collect(ScriptedSession(Verify=[[lost()]]), "127.0.0.1:9")
 
-    def test_a_check_that_ends_without_a_verdict_is_an_error(self):
+    def test_stream_that_ends_without_a_result_is_an_error(self):
         with pytest.raises(UnavailableError, match="ended the stream"):
             self.collect(ScriptedSession(Verify=[[wire.VerifyResponse(events=1)]]))
 
-    def test_a_node_that_is_lost_is_not_asked_on_elsewhere(self):
+    def test_does_not_switch_nodes_after_a_failure(self):
         session = ScriptedSession(Verify=[[wire.VerifyResponse(events=1), lost()]])
         with pytest.raises(UnavailableError):
             self.collect(session)

@@ -1,4 +1,4 @@
-"""Op ids: unique, dense, acknowledged only when nobody can ask again."""
+"""Op ids are unique and consecutive, and acknowledged only when no retry is possible."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ def test_acknowledges_exactly_the_sequences_below_the_lowest_open_one(closings):
     op_ids = born()
     ops = [op_ids.open() for _ in range(10)]
     still_open = set(range(1, 11))
-    for place in closings:
-        op_ids.close(ops[place])
-        still_open.discard(ops[place].sequence)
+    for index in closings:
+        op_ids.close(ops[index])
+        still_open.discard(ops[index].sequence)
         expected = min(still_open, default=11) - 1
         assert op_ids.acknowledged_through(ops[0]) == expected
 

@@ -1,4 +1,4 @@
-"""Taking leases from nodes that are slow or lost: who is told that he holds one does."""
+"""Acquiring leases from slow or failed nodes: a client that is granted a lease holds it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The time in all modules that ask for it; `now_s` is set by the test."""
+    """A fake clock for all modules. The test sets `now_s`."""
     clock = SimpleNamespace(now_s=1000.0)
     clock.monotonic = lambda: clock.now_s
     for module in (leases, models, sessions):
@@ -27,7 +27,7 @@ def clock(monkeypatch):
 
 
 class SlowSession(ScriptedSession):
-    """Each answer comes after so many seconds; a wait for a lease takes the time asked for."""
+    """Delays each response by the given seconds. A lease wait takes its requested time."""
 
     def __init__(self, clock, *delays_s, **script):
         super().__init__(Status=[cluster.StatusResponse(role=cluster.ROLE_LEADER)] * 9, **script)
@@ -75,7 +75,7 @@ def test_long_wait_for_a_lease_survives_a_leader_failure(clock):
 
 
 def test_interrupted_acquisition_is_released(clock):
-    """Ctrl-C, or a cancelled task: nobody could use it, and others would wait for its ttl."""
+    """After Ctrl-C or a cancellation, others would otherwise wait for the lease's TTL."""
     session, lease = (
         SlowSession(clock, 0, 0, 0, Commit=[KeyboardInterrupt(), done(7), done(8)]),
         lease_of(3600),
@@ -90,7 +90,7 @@ def test_interrupted_acquisition_is_released(clock):
 
 
 def test_token_has_the_epoch_of_the_leader():
-    """A node left over from before a restore, or one that joins, reports a lower one."""
+    """A joining node, or one left over from before a restore, reports a lower epoch."""
     statuses = [
         cluster.StatusResponse(role=cluster.ROLE_FOLLOWER, epoch=0),
         *[cluster.StatusResponse(role=cluster.ROLE_LEADER, epoch=7)] * 9,

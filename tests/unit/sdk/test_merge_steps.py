@@ -1,4 +1,4 @@
-"""The commits of a merge: each says just how far it came."""
+"""Planning a merge's commits, each of which records its progress."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Merges of a client on a real node: what is committed, refused and tried again."""
+"""Merges against a real node: what is committed, rejected and retried."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_empty_merge_is_recorded_if_the_source_has_changed(merge_on):
         merge = await client.merge("s", "t")
         assert (merge.written, merge.commit_ts is None) == ((), False)
         assert (await client.merge("s", "t")).commit_ts is None
-        # The other one has not seen that k was deleted again, but the target has.
+        # The other agent has not seen the deletion of k, but the target has.
         await client.merge("other", "t")
         assert "k" not in await held(client, "t")
 
@@ -172,7 +172,7 @@ def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
             with pytest.raises(KeyboardInterrupt):
                 await client.merge("s", "t", atomic=False)
         assert 2000 < len(await held(client, "t")) < 2100
-        # What is merged already belongs to the target; the rest is still to come.
+        # The merged keys now belong to the target, and the rest is still pending.
         await write(client, "t", k0001=None)
         merge = await client.merge("s", "t", atomic=False)
         assert len(merge.written) < 1000

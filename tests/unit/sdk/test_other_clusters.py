@@ -1,4 +1,4 @@
-"""The client where nodes of more than one cluster answer: it belongs to one, and stays there."""
+"""A client stays bound to one cluster when nodes of several clusters respond."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def put(client):
 
 
 class TestReplacedCluster:
-    """It answers at the same address, as after `statehoused recover`."""
+    """Another cluster responds at the same address, as after `statehoused recover`."""
 
     def test_calls_and_streams_are_rejected(self, connect, monkeypatch):
-        # However soon it is there.
+        # Regardless of how quickly it is replaced.
         monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
         fake = FakeCluster(1)
         with connect(fake.url) as client:
@@ -62,11 +62,11 @@ class TestReplacedCluster:
 
 
 class TestTwoClusters:
-    """Both are in the list of addresses, by mistake or after a recovery."""
+    """Both clusters are in the address list, by mistake or after a recovery."""
 
     @pytest.fixture
     def two(self, monkeypatch):
-        # What does not answer in time is no obstacle, and a busy machine may be late.
+        # A node that times out is ignored, and a busy machine may be slow.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
         first, second = FakeCluster(1), FakeCluster(1)
         second.cluster_id = "second"

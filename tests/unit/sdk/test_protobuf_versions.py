@@ -1,6 +1,6 @@
-"""The client works under every protobuf it promises: older than its build's, and older still.
+"""The client works with every supported protobuf release, including older ones.
 
-Each is installed into a folder of its own, which goes before everything else.
+Each is installed in its own directory, which comes first on the import path.
 """
 
 from __future__ import annotations
@@ -63,21 +63,23 @@ asyncio.run(awaited())
 def test_works_with_each_protobuf_release(version, tmp_path):
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path]
     subprocess.run([*install, f"protobuf=={version}.*"], check=True, timeout=120)
-    # Found before the one of this environment.
-    paths = [str(tmp_path), *(str(ROOT / folder) for folder in ("sdk", "proto"))]
-    told = subprocess.run(
+    # Takes precedence over this environment's protobuf.
+    paths = [str(tmp_path), *(str(ROOT / directory) for directory in ("sdk", "proto"))]
+    output = subprocess.run(
         [sys.executable, "-W", "error", "-c", f"VERSION = {version!r}\n{ROUND_TRIP}"],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert told.stdout.split() == ["True", "True"], told.stderr
+    assert output.stdout.split() == ["True", "True"], output.stderr
 
 
 def test_works_with_the_installed_protobuf():
     import google.protobuf
 
     code = f"VERSION = {google.protobuf.__version__!r}\n{ROUND_TRIP}"
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert told.stdout.split() == ["True", "True"], told.stderr
+    output = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=False
+    )
+    assert output.stdout.split() == ["True", "True"], output.stderr

@@ -1,4 +1,4 @@
-"""Several reads in one call, previews of long values, and the context of events, on a real node."""
+"""Batch reads, previews and event context, against a real node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.helpers.served_node import run, serving
 
 @pytest.fixture
 def on_a_node(tmp_path):
-    """Runs a scenario with a client of a node of its own."""
+    """Run a scenario with a client of a new node."""
 
     def go(scenario):
         async def served():
@@ -116,7 +116,7 @@ def test_long_values_are_truncated_and_report_their_size(on_a_node):
         assert scanned[0].to_dict()["size_bytes"] == 1000
         check([one.value for one in (await client.read(Scan("a"), **cut))[0]])
         events = [event async for event in client.replay("a", **cut)]
-        check([events[place].operations[0].value for place in (0, 2, 1)])
+        check([events[index].operations[0].value for index in (0, 2, 1)])
         assert str(size_bytes) in str(events[1])
         versions = [one for key in keys async for one in client.history("a", key, **cut)]
         check([one.value for one in versions])
@@ -214,7 +214,7 @@ def test_activity_counts_the_events_of_an_agent_over_time(on_a_node):
 
 
 def test_verified_reads_reject_data_modified_on_disk(tmp_path):
-    """Through every read of the client and of a transaction; others go on."""
+    """Covers every read of the client and of a transaction. Other reads still succeed."""
 
     async def scenario():
         async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
@@ -223,17 +223,17 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
             head = await client.head()
             assert (await client.get_state("a", "goal", verified=head)).value == "water"
             stranger = Head(head.commit_ts, bytes(32))
-            with pytest.raises(HistoryRewrittenError, match="differs from the commit") as refused:
+            with pytest.raises(HistoryRewrittenError, match="differs from the commit") as rejected:
                 await client.get_state("b", "goal", verified=stranger)
-            assert refused.value.commit_ts == 2
+            assert rejected.value.commit_ts == 2
             lagging = {"commit_ts": 9, "chain_hash": bytes(32)}
             names = {"namespace": "default", "agent_id": "a", "key": "goal"}
-            refusal = await node.expect_error(
+            rejection = await node.expect_error(
                 "state", "Get", **names, consistency=1, verified=lagging
             )
-            assert refusal.reason == "REASON_NOT_READY"  # Another node may have that commit.
-            refusal = await node.expect_error("state", "Get", **names, verified=lagging)
-            assert refusal.reason == "REASON_REWRITTEN"
+            assert rejection.reason == "REASON_NOT_READY"  # Another node may have that commit.
+            rejection = await node.expect_error("state", "Get", **names, verified=lagging)
+            assert rejection.reason == "REASON_REWRITTEN"
             database = node.files.store._database
             agent = agent_key("default", "a")
             ((key, row),) = database.forward(Table.RECORDS, agent, agent)
@@ -270,9 +270,9 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                 *reads(tx, "a"),
                 tx.get_state("a", "goal"),
             ]:
-                with pytest.raises(HistoryRewrittenError, match="what was committed") as refused:
+                with pytest.raises(HistoryRewrittenError, match="what was committed") as rejected:
                     await read
-                assert refused.value.commit_ts == 1
+                assert rejected.value.commit_ts == 1
 
     run(scenario)
 

@@ -1,4 +1,4 @@
-"""History: complete, in order, bounded as asked, and without gap or repeat across failures."""
+"""Replays are complete, ordered and bounded, without gaps or duplicates across failures."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ class TestFailures:
         began_s = time.monotonic()
         with pytest.raises(DeadlineExceededError):
             ten.scan_prefix("a", "k")
-        # It would be silent for good.
+        # The node would never respond.
         assert time.monotonic() - began_s > 0.4
 
     def test_stalled_replay_moves_to_another_node(self, ten, fake, monkeypatch):
@@ -146,7 +146,7 @@ class TestFailures:
 
 
 class Follower:
-    """Follows in a thread of its own and keeps what it saw."""
+    """Watches in its own thread and records the events."""
 
     def __init__(self, client, **options):
         self.seen = []

@@ -1,4 +1,4 @@
-"""What is asked about history is judged before it is sent, in words that say what is possible."""
+"""Requests are validated before they are sent, with errors that say what is allowed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAIVE = datetime(2024, 1, 1)
 BAD_POINTS = [NAIVE, -1, 1.5, True, b"label", "", "42", "2024-01-01T00:00:00Z", [1]]
 
 CLIENT = Statehouse("127.0.0.1:1", "n", timeout=0.1)
-"""Nobody listens there: what is sent fails with another error."""
+"""Has no server, so any request that is sent fails with a different error."""
 
 
 @pytest.mark.parametrize("at", BAD_POINTS, ids=repr)
@@ -124,8 +124,8 @@ def test_unknown_metadata_is_a_programming_error():
     with pytest.raises(TypeError):
         requests.metadata(who="x")
     assert requests.metadata() is None
-    told = requests.metadata(caused_by=4)
-    assert state_pb2.Metadata.FromString(told).caused_by == [4]
+    message = requests.metadata(caused_by=4)
+    assert state_pb2.Metadata.FromString(message).caused_by == [4]
 
 
 def test_full_verification_ignores_the_namespace():

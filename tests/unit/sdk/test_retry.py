@@ -1,4 +1,4 @@
-"""What is tried again, how soon, for how long, and what is raised in the end."""
+"""The retry policy: what is retried, when, for how long, and the final error."""
 
 from __future__ import annotations
 
@@ -182,9 +182,9 @@ def test_no_pause_after_the_last_attempt():
 
 
 def test_pauses_double_up_to_a_bound_and_keep_their_jitter():
-    told = pauses(ConflictRetry(99, 1e9), 12, jitter=0.5)
-    assert told[:3] == [CONFLICT_PAUSE_FIRST_S * factor for factor in (0.5, 1, 2)]
-    assert told[-1] == CONFLICT_PAUSE_MAX_S / 2
+    reported = pauses(ConflictRetry(99, 1e9), 12, jitter=0.5)
+    assert reported[:3] == [CONFLICT_PAUSE_FIRST_S * factor for factor in (0.5, 1, 2)]
+    assert reported[-1] == CONFLICT_PAUSE_MAX_S / 2
 
 
 def test_no_attempt_starts_after_the_deadline():

@@ -1,4 +1,4 @@
-"""The shapes handed out: positions users rely on, moments that are exact, dictionaries of JSON."""
+"""Result types: stable field order, exact timestamps and JSON-compatible dicts."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def test_positional_field_order_is_stable():
 
 @given(st.datetimes(min_value=datetime(1970, 1, 1), max_value=datetime(9999, 12, 31)))
 def test_timestamps_are_exact_to_the_microsecond(naive):
-    moment = naive.replace(tzinfo=UTC)
-    assert datetime_of_us(us_of_datetime(moment)) == moment
+    timestamp = naive.replace(tzinfo=UTC)
+    assert datetime_of_us(us_of_datetime(timestamp)) == timestamp
 
 
 def test_timestamp_is_independent_of_the_time_zone():
-    moment = datetime(2026, 1, 1, tzinfo=UTC)
-    elsewhere = moment.astimezone(timezone(timedelta(hours=-7)))
-    assert us_of_datetime(elsewhere) == us_of_datetime(moment)
+    timestamp = datetime(2026, 1, 1, tzinfo=UTC)
+    elsewhere = timestamp.astimezone(timezone(timedelta(hours=-7)))
+    assert us_of_datetime(elsewhere) == us_of_datetime(timestamp)
 
 
 def test_naive_datetime_is_rejected():

@@ -1,4 +1,4 @@
-"""Every reason and every gRPC code means one class of error, and nothing of gRPC gets past."""
+"""Every reason and gRPC code maps to one error class, and no gRPC exception escapes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 
 REASONS = [number for number in common.Reason.values() if number]
 
-# Reasons are read by code that both clients share; only bare codes are errors of their own.
+# Both clients share the code that maps reasons. Only bare gRPC codes differ between them.
 ONE_CLIENT = pytest.mark.parametrize("connect", [Statehouse], indirect=True, ids=["threads"])
 
 
@@ -42,7 +42,7 @@ def patient(connect, lone):
 
 @pytest.fixture
 def hasty(connect, lone, giving_up):
-    """For failures that would be repeated; new, so that no node rests for it."""
+    """A client for retryable failures. It is new, so that no node is in backoff."""
     lone.nodes[0]._scripts.clear()
     with connect(lone.url) as made:
         made.begin_transaction().commit()

@@ -1,4 +1,4 @@
-"""A subscription: a durable place that two readers cannot both move, and one can move safely."""
+"""A subscription's cursor is durable, and only one subscriber can move it."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ FORGOTTEN = FailedAttempt(
 BIRTH = [cluster.StatusResponse()]
 
 
-def stored(**facts):
-    told = {"name": "c", "through": 5, "agent_id": "a", "version": 3, "exists": True}
-    return wire.GetCursorResponse(cursor=wire.Cursor(**(told | facts)))
+def stored(**fields):
+    result = {"name": "c", "through": 5, "agent_id": "a", "version": 3, "exists": True}
+    return wire.GetCursorResponse(cursor=wire.Cursor(**(result | fields)))
 
 
 def done(version, commit_ts=50):

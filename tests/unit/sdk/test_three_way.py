@@ -1,4 +1,4 @@
-"""The three-way merge: no change is lost, and what both sides changed is for the user to say."""
+"""The three-way merge loses no change, and leaves conflicts to the user."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ items = st.lists(st.sampled_from([1, 2, 3, "a", {"b": 1}, True, 1.0]), max_size=
 
 
 def merged(side, choose=None, resolve=None):
-    """What the key holds after the merge, and whether it is a conflict."""
+    """Return the key's value after the merge, and whether it is a conflict."""
     values = KeyValues(side.key, (side.base,), side.source, side.target)
     outcome = merge([values], Choices(choose, resolve))
     written = {one.key: one.value for one in outcome.written}

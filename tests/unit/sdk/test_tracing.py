@@ -1,4 +1,4 @@
-"""A client with tracing=True makes a span of each call, and its events lead back to them."""
+"""With tracing=True, each call is a span, and events link back to their spans."""
 
 from __future__ import annotations
 
@@ -25,10 +25,11 @@ SECRET = "what-nobody-may-see"
 
 @pytest.fixture(scope="session")
 def exporter():
-    """What OpenTelemetry exports; a process has one provider for good."""
+    """The span exporter. A process can set its tracer provider only once."""
     memory = InMemorySpanExporter()
     provider = trace.get_tracer_provider()
-    if not isinstance(provider, TracerProvider):  # else the documentation's example has run here
+    # Otherwise the documentation's example has already set one.
+    if not isinstance(provider, TracerProvider):
         provider = TracerProvider()
         trace.set_tracer_provider(provider)
     provider.add_span_processor(SimpleSpanProcessor(memory))
@@ -37,7 +38,7 @@ def exporter():
 
 @pytest.fixture
 def spans(exporter):
-    """Gives the spans that ended since it was last called."""
+    """A function that returns the spans finished since its last call."""
 
     def taken():
         ended = exporter.get_finished_spans()
@@ -179,8 +180,8 @@ def test_lease_renewals_have_no_span():
     renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
     taken = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
     assert tracing._attributes("Commit", state.CommitRequest(operations=[renewal])) is None
-    told = tracing._attributes("Commit", state.CommitRequest(operations=[taken]))
-    assert tracing.OPERATION not in told
+    recorded = tracing._attributes("Commit", state.CommitRequest(operations=[taken]))
+    assert tracing.OPERATION not in recorded
 
 
 def test_only_tracing_needs_opentelemetry(monkeypatch):

@@ -1,4 +1,4 @@
-"""Values: exactly what was written, or refused with the path of the offender."""
+"""Values round-trip exactly, or are rejected with the path of the invalid part."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def round_trip(value):
 
 
 def same(left, right):
-    """Equal, with equal types at every depth, -0.0 told from 0.0."""
+    """Compare values and their types at every depth, distinguishing -0.0 from 0.0."""
     if type(left) is not type(right):
         return False
     if isinstance(left, dict):

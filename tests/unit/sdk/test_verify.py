@@ -1,4 +1,4 @@
-"""Proofs: what the server writes is read exactly, and no change of a record goes unnoticed."""
+"""The client decodes the server's proofs exactly, and detects every modification."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_bogus_length_allocates_nothing():
         body_of(b"\x01" + b"\x91" * 100_000)
 
 
-# -- A record of a few events, as the server makes it
+# -- A short history, as the server writes it
 
 WRITTEN = [
     [
@@ -150,7 +150,7 @@ STORED = {0: (b'{"find":"water"}', b"\x00")}
 
 
 def recorded(operation, stored, salt):
-    """The operation as the server's log has it."""
+    """Return the operation as it appears in the server's log."""
     mark = operation.mark
     if isinstance(mark, LabelChange):
         mark = system_records.Label(mark.name, mark.commit_ts)
@@ -161,17 +161,19 @@ def recorded(operation, stored, salt):
             mark.name, mark.position, mark.agent_id, mark.prefix, mark.deleted
         )
     if mark is not None:
-        told = system_records.operation_of("default", operation.agent_id, mark)
+        reported = system_records.operation_of("default", operation.agent_id, mark)
     else:
         kind = 0 if operation.deleted else 2 if isinstance(operation.value, bytes) else 1
-        told = model.Operation("default", operation.agent_id, operation.key, kind, stored or b"")
+        reported = model.Operation(
+            "default", operation.agent_id, operation.key, kind, stored or b""
+        )
     return model.EventOperationRow(
-        told.namespace,
-        told.agent_id,
-        told.key,
+        reported.namespace,
+        reported.agent_id,
+        reported.key,
         operation.version,
-        told.kind,
-        codec.value_digest(salt + told.value if told.kind else b""),
+        reported.kind,
+        codec.value_digest(salt + reported.value if reported.kind else b""),
     )
 
 
@@ -245,8 +247,8 @@ def test_omitted_operation_is_detected():
 
 
 def first_operation(event, **changes):
-    told, *others = event.operations
-    return replace(event, operations=[replace(told, **changes), *others])
+    reported, *others = event.operations
+    return replace(event, operations=[replace(reported, **changes), *others])
 
 
 FORGERIES = {
