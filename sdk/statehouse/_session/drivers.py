@@ -22,7 +22,7 @@ from statehouse.models.leases import HeldLease
 
 Batches = AsyncGenerator[Iterable[Any], None]
 
-SessionType = TypeVar("Kind", bound="BlockingSession | AsyncSession")
+SessionType = TypeVar("SessionType", bound="BlockingSession | AsyncSession")
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 

@@ -70,7 +70,7 @@ def test_connection_error_is_not_the_builtin():
 
 
 @pytest.mark.parametrize(
-    ("facts", "text"),
+    ("attributes", "text"),
     [
         ({"expected_version": 3}, "expected version 3, found never written"),
         (

@@ -269,7 +269,7 @@ class TestVerifyConsistency:
         assert session.requests["Replay"][1].start.commit_ts == 5
 
     @pytest.mark.parametrize(
-        ("told", "bad"),
+        ("items", "bad"),
         [
             (messages(LINKS[2], link(4, b"\x09" * 32)), 4),
             (messages(LINKS[3]), 3),

@@ -123,7 +123,7 @@ class TestTwoClusters:
     def test_nodes_without_a_cluster_id_are_treated_as_one_cluster(self, connect, two):
         first, second = two
         for older, other in (two, two[::-1]):
-            older.cluster_id, other.cluster_id = "", "told"
+            older.cluster_id, other.cluster_id = "", "other"
             with connect(f"{first.url},{second.url}") as client:
                 put(client)
         assert first.state.commit_ts + second.state.commit_ts == 2
