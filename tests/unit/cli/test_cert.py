@@ -179,7 +179,7 @@ def test_admin_command_issues_a_new_token(cert, tmp_path):
     [
         (None, "No such file"),
         ("url = ", "is not valid TOML"),
-        ('url = "n1"', "lack 'ca'"),
+        ('url = "n1"', "lacks 'ca'"),
         ('url = 1\nca = ""\ncertificate = ""\nkey = ""', "all values must be strings"),
     ],
 )
