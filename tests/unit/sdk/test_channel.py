@@ -87,13 +87,13 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     def read_while_another_thread_is_faster(credentials):
         found = read(credentials)
         monkeypatch.setattr(Credentials, "renewed", read)
-        other = Thread(target=asyncio.run, args=(pool._renew(),))
+        other = Thread(target=asyncio.run, args=(pool._reload_credentials(),))
         other.start()
         other.join()
         return found
 
     monkeypatch.setattr(Credentials, "renewed", read_while_another_thread_is_faster)
-    asyncio.run(pool._renew())
+    asyncio.run(pool._reload_credentials())
     assert pool.ended == []
     assert pool.channel("n1:1") is not busy
     assert pool.channel("n1:1").metadata == (("authorization", "Bearer newer"),)
