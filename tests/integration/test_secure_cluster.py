@@ -148,7 +148,7 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     ca = cluster_ca(machines, tmp_path)
     foreign = Authority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
-    monkeypatch.setattr(_x509, "OWNER", "https://corp/")
+    monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "https://corp/")
     nameless = ca.make("user/ada", hosts=())
     for pair, reason in ((foreign, "wrong or expired"), (nameless, "does not identify a user")):
         texts = {"ca": ca.pair.certificate, "certificate": pair.certificate, "key": pair.key}

@@ -89,7 +89,7 @@ class TestTwoClusters:
             second.elect(second.nodes[0])
             first.nodes[0].stop()
             client._session.timeout_s = 1
-            with pytest.raises(TransactionError, match=f"take {second.url} out of"):
+            with pytest.raises(TransactionError, match=f"remove {second.url} from"):
                 put(client)
         assert second.state.commit_ts == 0
 
