@@ -446,7 +446,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
             )
             assert unknown.code() is grpc.StatusCode.UNAVAILABLE
             stale = partial(error_message, impatient.get_state, "bob", "secret", stale=True)
-            eventually(lambda: "has heard no leader for" in stale())
+            eventually(lambda: "no contact with a leader for" in stale())
             # An operator recovering the cluster can still get the status and a stale backup.
             assert eventually(lambda: admin.cluster.status(url)).name == node.name
             saved = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]

@@ -220,6 +220,9 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
         assert row == " | ".join(["", *(f"`{cell}`" for cell in cells), about["text"], ""]).strip()
 
 
-def test_former_tls_variable_is_rejected_rather_than_ignored():
-    with pytest.raises(ConfigError, match="STATEHOUSE_CERTS_DIR"):
-        loaded(environment={"STATEHOUSE_SECURE": "secure/n1"})
+@pytest.mark.parametrize(
+    ("former", "current"), [("SECURE", "CERTS_DIR"), ("CLIENTS", "CLIENT_AUTH")]
+)
+def test_renamed_variable_is_rejected_rather_than_ignored(former, current):
+    with pytest.raises(ConfigError, match=f"renamed to STATEHOUSE_{current}"):
+        loaded(environment={f"STATEHOUSE_{former}": "value"})
