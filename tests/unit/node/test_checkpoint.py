@@ -20,8 +20,8 @@ def unpacked(messages):
     return copy, b"".join(message.data for message in messages)
 
 
-async def no_copies(folder):
-    while list((folder / "data" / "outgoing").iterdir()):
+async def no_copies(node_dir):
+    while list((node_dir / "data" / "outgoing").iterdir()):
         await asyncio.sleep(0.01)
 
 

@@ -225,8 +225,8 @@ def test_erasure_waits_for_the_journal(follower):
     follower.confirm(commit_ts)
 
 
-def _settings(folder):
-    paths = SimpleNamespace(outgoing=folder / "outgoing", incoming=folder / "incoming")
+def _settings(node_dir):
+    paths = SimpleNamespace(outgoing=node_dir / "outgoing", incoming=node_dir / "incoming")
     return SimpleNamespace(directory=paths)
 
 
@@ -252,14 +252,14 @@ async def _clear_while_a_copy_arrives(store, copy):
     return cleared
 
 
-def _erasing(store, folder, erase_log):
+def _erasing(store, node_dir, erase_log):
     """Start purging a follower's disk. Also returns the list of its fatal errors."""
     faults = []
     consensus = SimpleNamespace(
         erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
     node = SimpleNamespace(leads=lambda: False, fail=faults.append)
-    erasing = ErasureWorker(node, _settings(folder), store, consensus)
+    erasing = ErasureWorker(node, _settings(node_dir), store, consensus)
     return start_work(erasing.clear_disk(), node.fail), faults
 
 

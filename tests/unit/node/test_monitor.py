@@ -46,9 +46,9 @@ def test_commits_are_counted_by_outcome(tmp_path):
             await served.commit(("agent", "key", "1"))
             await served.commit(("agent", "key", "2"))
             served.consensus.drop_responses = 1
-            assert (await refusal(served)).reason == "REASON_OUTCOME_UNKNOWN"
+            assert (await commit_error(served)).reason == "REASON_OUTCOME_UNKNOWN"
             served.consensus.set_full_disks("n1", "n2")
-            assert (await refusal(served)).reason == "REASON_STORAGE_FULL"
+            assert (await commit_error(served)).reason == "REASON_STORAGE_FULL"
             counted = samples(monitor)
             assert counted['statehouse_commits_total{outcome="committed"}'] == 2
             assert counted['statehouse_commits_total{outcome="outcome_unknown"}'] == 1
@@ -58,7 +58,7 @@ def test_commits_are_counted_by_outcome(tmp_path):
             assert counted["statehouse_commits_in_flight"] == 0
             assert counted["statehouse_commit_ts"] == 3
 
-    async def refusal(served):
+    async def commit_error(served):
         return await served.expect_error(
             "state",
             "Commit",

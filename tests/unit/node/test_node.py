@@ -27,7 +27,7 @@ def submission(sequence=1):
     return Submission(0, 0, codec.encode_transaction(transaction))
 
 
-async def refusal(awaitable):
+async def error_from(awaitable):
     with pytest.raises(RequestError) as error:
         await awaitable
     return error.value
@@ -101,8 +101,8 @@ def test_phase_follows_the_consensus_status(tmp_path):
             served.consensus.set_status(role=Role.REMOVED, ready=False)
             await asyncio.sleep(0)
             assert served.node.status().phase is Phase.REMOVED
-            assert (await refusal(served.node.commit(submission()))).reason is Reason.REMOVED
-            assert (await refusal(served.node.view(stale=True))).reason is Reason.REMOVED
+            assert (await error_from(served.node.commit(submission()))).reason is Reason.REMOVED
+            assert (await error_from(served.node.view(stale=True))).reason is Reason.REMOVED
 
     run(scenario)
 
@@ -126,21 +126,21 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
-    ("told", "reason"),
+    ("status_fields", "reason"),
     [
         ({"cluster_id": "", "role": Role.JOINER, "ready": False}, Reason.NOT_READY),
         ({"role": Role.JOINER, "ready": False}, Reason.NOT_READY),
     ],
 )
-def test_non_voter_rejects_calls_with_its_phase(tmp_path, told, reason):
+def test_non_voter_rejects_calls_with_its_phase(tmp_path, status_fields, reason):
     async def scenario():
         async with serving(tmp_path) as served:
             node = served.node
             node.phase = Phase.STARTING
-            served.consensus.set_status(**told)
+            served.consensus.set_status(**status_fields)
             await asyncio.sleep(0)
-            assert (await refusal(node.commit(submission()))).reason is reason
-            assert (await refusal(node.view(stale=True))).reason is reason
+            assert (await error_from(node.commit(submission()))).reason is reason
+            assert (await error_from(node.view(stale=True))).reason is reason
             assert not node.leads()
 
     run(scenario)
@@ -152,7 +152,7 @@ def test_leader_is_not_advertised_before_it_is_ready(tmp_path):
             served.consensus.set_status(ready=False)
             assert served.node.leader() is None
             assert served.node.status().leader.name == "n1"
-            assert (await refusal(served.node.commit(submission()))).reason is Reason.NO_LEADER
+            assert (await error_from(served.node.commit(submission()))).reason is Reason.NO_LEADER
 
     run(scenario)
 
@@ -161,7 +161,7 @@ def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.reject_proposals = 1
-            assert (await refusal(served.node.commit(submission()))).reason is Reason.NO_LEADER
+            assert (await error_from(served.node.commit(submission()))).reason is Reason.NO_LEADER
             assert (await served.node.commit(submission())).commit_ts == 1
 
     run(scenario)
@@ -184,7 +184,7 @@ def test_every_consensus_error_has_a_reason_and_a_message(tmp_path, error, reaso
                 raise error
 
             served.consensus.remove_member = fail
-            rejected = await refusal(served.node.remove_member("n2"))
+            rejected = await error_from(served.node.remove_member("n2"))
             assert rejected.reason is reason
             assert rejected.message
 
@@ -197,7 +197,7 @@ def test_transfer_to_the_current_leader_succeeds(tmp_path):
             leader = await served.node.transfer("n1")
             assert (leader.name, leader.term) == ("n1", served.consensus.status().term)
             served.consensus.set_status(role=Role.FOLLOWER, ready=False, leader=None)
-            assert (await refusal(served.node.transfer("n1"))).reason is Reason.NO_LEADER
+            assert (await error_from(served.node.transfer("n1"))).reason is Reason.NO_LEADER
 
     run(scenario)
 
@@ -206,7 +206,7 @@ def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             served.consensus.confirms_reads = False
-            assert (await refusal(served.node.transfer("n1"))).reason is Reason.NO_LEADER
+            assert (await error_from(served.node.transfer("n1"))).reason is Reason.NO_LEADER
 
     run(scenario)
 
@@ -247,7 +247,7 @@ def test_wait_beyond_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
             lost = asyncio.create_task(served.node.wait_beyond(1, stale=False))
             await asyncio.sleep(0)
             served.consensus.follow(served.consensus.other)
-            assert (await refusal(lost)).reason is Reason.NOT_LEADER
+            assert (await error_from(lost)).reason is Reason.NOT_LEADER
             assert not stale.done()
             served.consensus.lead()
             await asyncio.sleep(0)

@@ -28,7 +28,7 @@ DAY_US = 24 * 60 * 60 * 1_000_000
         (Sweep(kept=100, ended_through=500), 551, 0, True),
         (Sweep(kept=100, ended_through=500, ended_at_us=1), 500, DAY_US + 2, True),
     ],
-    ids=["under way", "too little is new", "enough is new", "a day later"],
+    ids=["in progress", "too little is new", "enough is new", "a day later"],
 )
 def test_when_a_pass_is_due(sweep, reachable, now_us, due):
     assert retention.is_due(sweep, reachable, now_us) == due

@@ -34,9 +34,9 @@ DAY_US = 24 * 60 * 60 * 1_000_000
 PLACE = {"name": "n1", "peer_address": "p", "client_address": "c", "now_us": lambda: START_US}
 
 
-def make_store(folder, *commits):
+def make_store(node_dir, *commits):
     """A store in which these operations were committed, one commit each."""
-    store, writer = StateStore(folder / "state", now_us=lambda: START_US), Writer()
+    store, writer = StateStore(node_dir / "state", now_us=lambda: START_US), Writer()
     for index, operation in enumerate(commits, 1):
         command = store.group([writer.submit(operation)])
         store.apply([Entry(index, 3, command)], Position(index, 3), None)
@@ -302,13 +302,13 @@ def test_backup_of_release_0_1_0_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "facts", [{"store_format": STORE_FORMAT + 1}, {"level": FEATURE_LEVEL + 1}]
+    "overrides", [{"store_format": STORE_FORMAT + 1}, {"level": FEATURE_LEVEL + 1}]
 )
-def test_backup_of_a_later_release_is_rejected(tmp_path, facts):
+def test_backup_of_a_later_release_is_rejected(tmp_path, overrides):
     """The check is shared with `statehousectl`, which does not depend on the server."""
     store = make_store(tmp_path, write("k"))
-    later = back_up(store, tmp_path / "n1", tmp_path / "later", **facts)
-    (held,) = facts.values()
+    later = back_up(store, tmp_path / "n1", tmp_path / "later", **overrides)
+    (held,) = overrides.values()
     with pytest.raises(BackupError, match=f"{held}, but this release supports at most {held - 1}"):
         restore(later, tmp_path / "new", **PLACE)
     assert not (tmp_path / "new").exists()

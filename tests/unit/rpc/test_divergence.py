@@ -199,7 +199,7 @@ def differs(name="n3", commit_ts=10):
 
 
 @pytest.mark.parametrize(
-    ("voters", "told", "verdict"),
+    ("voters", "reports", "verdict"),
     [
         (1, [], Verdict.SOUND),
         (3, [], Verdict.SOUND),
@@ -219,8 +219,8 @@ def differs(name="n3", commit_ts=10):
         (4, [agrees(), agrees("n3"), differs("n4")], Verdict.CONFIRMED),
     ],
 )
-def test_node_continues_after_a_difference_only_with_a_quorum(voters, told, verdict):
-    assert evaluate(voters, told) is verdict
+def test_node_continues_after_a_difference_only_with_a_quorum(voters, reports, verdict):
+    assert evaluate(voters, reports) is verdict
 
 
 def test_peer_lagging_behind_the_difference_confirms_nothing():
@@ -233,17 +233,17 @@ def test_peer_lagging_behind_the_difference_confirms_nothing():
 
 def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
     """Every way to be silent or lag: right ones are 3 of 5, so they never come to WRONG."""
-    for ones in product(("silent", "lags", "told"), repeat=4):
+    for ones in product(("silent", "lags", "reported"), repeat=4):
         right = [
             differs(f"n{number}")
             if number > 3
-            else agrees(f"n{number}", 10 if item == "told" else 5)
+            else agrees(f"n{number}", 10 if item == "reported" else 5)
             for number, item in enumerate(ones, 2)
-            if item != "silent" and (number <= 3 or item == "told")
+            if item != "silent" and (number <= 3 or item == "reported")
         ]
         assert evaluate(5, right) is not Verdict.WRONG
-    everybody = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
-    assert evaluate(5, everybody) is Verdict.WRONG
+    all_peers = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
+    assert evaluate(5, all_peers) is Verdict.WRONG
 
 
 def test_error_names_the_commit_both_hashes_the_peers_and_the_fix():

@@ -75,7 +75,7 @@ def test_reused_name_does_not_hide_earlier_merges(merge_on):
         await client.merge("s", "t")
         await write(client, "s2", c=1)
         merge = await client.merge("s2", "t")
-        assert [one.key for one in merge.written] == ["c"], "a was taken back after the merge"
+        assert [one.key for one in merge.written] == ["c"], "a was reverted after the merge"
 
     merge_on(scenario)
 

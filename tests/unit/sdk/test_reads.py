@@ -222,9 +222,9 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
             await client.put("b", "goal", "shade")
             head = await client.head()
             assert (await client.get_state("a", "goal", verified=head)).value == "water"
-            stranger = Head(head.commit_ts, bytes(32))
+            forged_head = Head(head.commit_ts, bytes(32))
             with pytest.raises(HistoryRewrittenError, match="differs from the commit") as rejected:
-                await client.get_state("b", "goal", verified=stranger)
+                await client.get_state("b", "goal", verified=forged_head)
             assert rejected.value.commit_ts == 2
             lagging = {"commit_ts": 9, "chain_hash": bytes(32)}
             names = {"namespace": "default", "agent_id": "a", "key": "goal"}

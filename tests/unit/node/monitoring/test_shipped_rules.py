@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from statehouse_server.node.monitoring.metrics import METRICS
 
-FOLDER = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
+MONITORING_DIR = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
 NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")
 SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
@@ -37,7 +37,7 @@ def queries(file):
 
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
-    text, output = queries(FOLDER / name), series()
+    text, output = queries(MONITORING_DIR / name), series()
     named = set(NAME.findall(text))
     assert named
     assert named <= output.keys()
@@ -47,7 +47,7 @@ def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
 
 
 def test_every_alert_has_a_severity_and_a_summary():
-    rules = (FOLDER / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
+    rules = (MONITORING_DIR / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
     assert len(rules) > 10
     for rule in rules:
         assert re.search(r"labels: \{severity: (critical|warning)\}\n", rule), rule

@@ -208,14 +208,14 @@ def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch)
     async def scenario():
         controller = guard_of(Node(leads=False), leader=leader)
         calls = [controller.caller(Call(f"wrong {number}")) for number in range(100)]
-        refusals = await asyncio.gather(*calls, return_exceptions=True)
-        assert {error.reason for error in refusals} == {Reason.NOT_AUTHENTICATED}
+        rejections = await asyncio.gather(*calls, return_exceptions=True)
+        assert {error.reason for error in rejections} == {Reason.NOT_AUTHENTICATED}
 
     asyncio.run(scenario())
     assert leader.questions <= 2
 
 
-def judged(guard, token, request, path=LIST_RULES):
+def authorize_call(guard, token, request, path=LIST_RULES):
     guard.authorize(known_to(guard, token), path, request)
 
 
@@ -224,14 +224,14 @@ def test_only_the_leader_denies_calls_that_it_would_serve():
 
     def denied(**fields):
         request = ListRulesRequest(namespace="default", **fields)
-        return reason(judged, guard_of(node), "n", request)
+        return reason(authorize_call, guard_of(node), "n", request)
 
     node.rules = rules(1, ROOT, ADA, User("new", (), (Token("n", digest_of("n").hex()),)))
     # The permission may have just been granted.
     assert denied() is Reason.NOT_LEADER
     remove = "/statehouse.v2.ClusterService/RemoveMember"
     asked = guard_of(node), "n", RemoveMemberRequest(), remove
-    assert reason(judged, *asked) is Reason.NOT_LEADER
+    assert reason(authorize_call, *asked) is Reason.NOT_LEADER
     assert denied(consistency=common_pb2.CONSISTENCY_STALE) is Reason.NOT_PERMITTED
     node.leading = True
     assert denied() is Reason.NOT_PERMITTED
@@ -242,7 +242,7 @@ def test_stale_reads_stop_without_a_leader_if_rules_exist():
     stale = ListRulesRequest(namespace="default", consistency=common_pb2.CONSISTENCY_STALE)
 
     def read(bound_s=300):
-        judged(guard_of(node, bound_s=bound_s), "r", stale)
+        authorize_call(guard_of(node, bound_s=bound_s), "r", stale)
 
     node.silent_s = 299.0
     read()

@@ -69,8 +69,8 @@ class Stream:
                 pass
         code = await self.call.code()
         trailing = dict(await self.call.trailing_metadata() or ())
-        told = trailing.get("statehouse-error-bin")
-        return code, told and common.ErrorDetails.FromString(told)
+        encoded = trailing.get("statehouse-error-bin")
+        return code, encoded and common.ErrorDetails.FromString(encoded)
 
 
 @asynccontextmanager
@@ -113,7 +113,7 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
         async with exchanging(tmp_path) as (node, stream):
             groups = []
             really = node.consensus.propose_all
-            node.consensus.propose_all = lambda told: (groups.append(len(told)), really(told))
+            node.consensus.propose_all = lambda batch: (groups.append(len(batch)), really(batch))
             await stream.ask(*[commit(n) for n in range(1, 21)])
             assert groups == [20]
             before = node.consensus.barriers
@@ -442,7 +442,7 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
     async def scenario():
         async with exchanging(tmp_path) as (node, stream):
             submit = node.node.submit
-            node.node.submit = lambda told: (submit(told), node.server._exchange.end())
+            node.node.submit = lambda batch: (submit(batch), node.server._exchange.end())
             await stream.send(*[commit(n) for n in range(1, 21)])
             assert (await stream.replies(1))[1].commit.commit_ts == 1
             assert await stream.end() == (grpc.StatusCode.OK, None)

@@ -10,7 +10,7 @@ from statehouse_server.rpc.services import points
 from statehouse_server.rpc.services.points import LabelScope
 
 HERE = LabelScope("ns", "a")
-NOBODY = LabelScope("", "")
+NO_SCOPE = LabelScope("", "")
 NOW_US = 10_000
 
 
@@ -84,7 +84,7 @@ def test_unknown_label_error_lists_existing_labels():
     assert refused(label="x", asked=LabelScope("ns", "b"))[1].endswith("it has none")
 
 
-@pytest.mark.parametrize("asked", [NOBODY, LabelScope("ns", ""), LabelScope("", "a")])
+@pytest.mark.parametrize("asked", [NO_SCOPE, LabelScope("ns", ""), LabelScope("", "a")])
 def test_a_label_needs_its_agent(asked):
     assert refused(label="before", asked=asked)[0] is Reason.INVALID_ARGUMENT
 

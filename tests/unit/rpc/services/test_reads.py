@@ -95,7 +95,7 @@ def test_concurrent_verified_reads_share_one_verification():
         await asyncio.sleep(0)
         others = [asyncio.create_task(reading.prove(View(), request)) for _ in range(20)]
         await asyncio.sleep(0)
-        first.cancel()  # Its client has left: somebody else goes on.
+        first.cancel()  # Its client disconnected; another caller takes over.
         await asyncio.gather(*others)
         assert not reading._verifying
 

@@ -19,7 +19,7 @@ def staging(swept):
     return Staging(swept.append)
 
 
-def refusal(call, *arguments):
+def error_from(call, *arguments):
     with pytest.raises(RequestError) as error:
         call(*arguments)
     return error.value
@@ -29,9 +29,9 @@ def test_one_connection_cannot_take_all_transactions_nor_all_memory(staging, mon
     monkeypatch.setattr(limits, "CONNECTION_TRANSACTIONS_MAX", 2)
     monkeypatch.setattr(limits, "CONNECTION_STAGED_BYTES_MAX", 100)
     first, second = [staging.begin(1000, 0.0, "greedy") for _ in range(2)]
-    assert refusal(staging.begin, 1000, 0.0, "greedy").reason is Reason.OVERLOADED
+    assert error_from(staging.begin, 1000, 0.0, "greedy").reason is Reason.OVERLOADED
     staging.stage(first, SOME, 0.0)
-    assert refusal(staging.stage, second, SOME, 0.0).reason is Reason.OVERLOADED
+    assert error_from(staging.stage, second, SOME, 0.0).reason is Reason.OVERLOADED
     staging.stage(staging.begin(1000, 0.0, "other"), SOME, 0.0)
     staging.abort(first)
     staging.stage(second, SOME, 0.0)
@@ -46,7 +46,7 @@ def test_operations_are_kept_in_their_order(staging):
 
 
 def test_an_unknown_transaction_is_not_found(staging):
-    error = refusal(staging.find, "nobody", 0.0)
+    error = error_from(staging.find, "nobody", 0.0)
     assert error.reason is Reason.TRANSACTION_NOT_FOUND
     assert "not found" in error.message
 
@@ -55,7 +55,7 @@ def test_a_transaction_expires_at_its_time_and_stays_known_as_expired(staging):
     txn_id = staging.begin(1000, 5.0)
     staging.find(txn_id, 5.999)
     for _ in range(2):
-        error = refusal(staging.find, txn_id, 6.0)
+        error = error_from(staging.find, txn_id, 6.0)
         assert error.reason is Reason.TRANSACTION_EXPIRED
         assert "expired" in error.message
     assert len(staging) == 0
@@ -63,7 +63,7 @@ def test_a_transaction_expires_at_its_time_and_stays_known_as_expired(staging):
 
 def test_a_timeout_of_zero_expires_at_once(staging):
     txn_id = staging.begin(0, 5.0)
-    assert refusal(staging.stage, txn_id, SOME, 5.0).reason is Reason.TRANSACTION_EXPIRED
+    assert error_from(staging.stage, txn_id, SOME, 5.0).reason is Reason.TRANSACTION_EXPIRED
 
 
 def test_sweep_drops_expired_transactions(staging, swept):
@@ -81,8 +81,8 @@ def test_a_transaction_being_committed_takes_nothing_more_and_cannot_expire_or_b
     txn_id = staging.begin(1000, 0.0)
     staging.find(txn_id, 0.0).op_id = Identity(b"c" * 16, 0).take()
     assert staging.find(txn_id, 50.0).txn_id == txn_id
-    assert refusal(staging.stage, txn_id, SOME, 0.5).reason is Reason.TRANSACTION_FINISHED
-    assert refusal(staging.abort, txn_id).reason is Reason.TRANSACTION_FINISHED
+    assert error_from(staging.stage, txn_id, SOME, 0.5).reason is Reason.TRANSACTION_FINISHED
+    assert error_from(staging.abort, txn_id).reason is Reason.TRANSACTION_FINISHED
     staging.sweep(50.0)
     assert len(staging) == 1
     staging.sweep(1 + limits.CALL_TIME_MS_MAX / 1000)
@@ -93,7 +93,7 @@ def test_a_committed_transaction_is_remembered_with_its_commit_ts(staging):
     txn_id = staging.begin(1000, 0.0)
     staging.committed(staging.find(txn_id, 0.0), 42)
     assert staging.commit_ts_of(txn_id) == 42
-    error = refusal(staging.stage, txn_id, SOME, 0.0)
+    error = error_from(staging.stage, txn_id, SOME, 0.0)
     assert error.reason is Reason.TRANSACTION_FINISHED
     assert "42" in error.message
     assert "not found" in error.message
@@ -106,7 +106,7 @@ def test_aborting_forgets_and_may_be_repeated(staging):
     staging.abort(txn_id)
     staging.abort("nobody")
     assert staging.bytes_staged == 0
-    assert refusal(staging.find, txn_id, 0.0).reason is Reason.TRANSACTION_NOT_FOUND
+    assert error_from(staging.find, txn_id, 0.0).reason is Reason.TRANSACTION_NOT_FOUND
 
 
 def test_open_transaction_limit(staging, monkeypatch):
@@ -114,13 +114,13 @@ def test_open_transaction_limit(staging, monkeypatch):
     first = staging.begin(1000, 0.0)
     for _ in range(2):
         staging.begin(9000, 0.0)
-    assert refusal(staging.begin, 1000, 0.5).reason is Reason.OVERLOADED
+    assert error_from(staging.begin, 1000, 0.5).reason is Reason.OVERLOADED
     assert staging.begin(1000, 1.0) != first
 
 
 def test_transaction_timeout_limit(staging):
     staging.begin(limits.STAGED_TIME_MS_MAX, 0.0)
-    error = refusal(staging.begin, limits.STAGED_TIME_MS_MAX + 1, 0.0)
+    error = error_from(staging.begin, limits.STAGED_TIME_MS_MAX + 1, 0.0)
     assert error.limit.name == "staged_time_ms_max"
 
 
@@ -129,7 +129,7 @@ def test_operation_count_limit(staging, monkeypatch):
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, SOME, 0.0)
     staging.stage(txn_id, SOME, 0.0)
-    error = refusal(staging.stage, txn_id, SOME, 0.0)
+    error = error_from(staging.stage, txn_id, SOME, 0.0)
     assert (error.limit.name, error.limit.actual) == ("transaction_operations_max", 3)
     assert len(staging.find(txn_id, 0.0).operations) == 2
 
@@ -138,14 +138,14 @@ def test_transaction_size_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 100)
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, SOME, 0.0)
-    assert refusal(staging.stage, txn_id, SOME, 0.0).limit.name == "transaction_bytes_max"
+    assert error_from(staging.stage, txn_id, SOME, 0.0).limit.name == "transaction_bytes_max"
 
 
 def test_total_staged_bytes_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "STAGED_BYTES_MAX", 100)
     staging.stage(staging.begin(1000, 0.0), SOME, 0.0)
     second = staging.begin(9000, 0.0)
-    assert refusal(staging.stage, second, SOME, 0.5).reason is Reason.OVERLOADED
+    assert error_from(staging.stage, second, SOME, 0.5).reason is Reason.OVERLOADED
     staging.stage(second, SOME, 1.0)  # the first one's time is over
 
 

@@ -14,7 +14,7 @@ APPEND, ADD, CREATE = state_pb2.ACTION_APPEND, state_pb2.ACTION_ADD, state_pb2.A
 LABEL = state_pb2.Mark(label=state_pb2.LabelMark(name="l", commit_ts=1))
 
 
-def refusal(*, json=None, raw=None, **fields):
+def error_from(*, json=None, raw=None, **fields):
     """The error for a transaction with a valid operation followed by this one."""
     operation = state_pb2.Operation(**{"namespace": "n", "agent_id": "a", "key": "k"} | fields)
     if json is not None:
@@ -54,7 +54,7 @@ def refusal(*, json=None, raw=None, **fields):
     ],
 )
 def test_invalid_operation_is_rejected(fields, words):
-    failure = refusal(**fields)
+    failure = error_from(**fields)
     assert failure.reason == Reason.INVALID_ARGUMENT
     assert words in failure.message
 
@@ -72,7 +72,7 @@ def test_too_many_parts_are_counted_before_they_are_converted(parts, monkeypatch
 
 
 def test_prefix_leaves_space_for_the_rest_of_the_key():
-    assert refusal(json=b"1", action=APPEND, key="x" * 1004).reason == Reason.TOO_LARGE
+    assert error_from(json=b"1", action=APPEND, key="x" * 1004).reason == Reason.TOO_LARGE
 
 
 def test_response_includes_results_where_present():

@@ -71,8 +71,8 @@ bodies = st.builds(
 )
 hashes = st.binary(min_size=32, max_size=32)
 events = st.builds(
-    lambda body, told, *hashed: Event(
-        body, tuple(row for row, _ in told), tuple(value for _, value in told), *hashed
+    lambda body, pairs, *hashed: Event(
+        body, tuple(row for row, _ in pairs), tuple(value for _, value in pairs), *hashed
     ),
     bodies,
     st.lists(writes | deletes | marked, max_size=4),
@@ -89,9 +89,9 @@ proven = st.builds(
 
 
 @given(st.lists(events | proven, max_size=3), numbers)
-def test_direct_encoding_equals_message_encoding(told, served_at):
+def test_direct_encoding_equals_message_encoding(replayed, served_at):
     by_objects = state_pb2.ReplayResponse(served_at=served_at)
-    for event in told:
+    for event in replayed:
         state.fill_event(by_objects.events.add(), event)
-    by_hand = replay_response([event_field(event) for event in told], served_at)
+    by_hand = replay_response([event_field(event) for event in replayed], served_at)
     assert state_pb2.ReplayResponse.FromString(by_hand) == by_objects

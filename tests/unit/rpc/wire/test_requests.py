@@ -16,12 +16,12 @@ def largest_transaction():
     """As many parts, and as many fields in them, as a valid transaction may have."""
     names = {"namespace": "n", "agent_id": "a", "key": "k"}
     entry = {**names, "value": {"json": b"1" * 100}, "action": "ACTION_ADD", "ttl_us": 2**40}
-    stretch = {"namespace": "n", "agent_id": "a", "prefix": "p", "after": "pa", "last": "pb"}
+    key_range = {"namespace": "n", "agent_id": "a", "prefix": "p", "after": "pa", "last": "pb"}
     return COMMIT(
         op_id={"client_id": b"c" * 16, "sequence": 1, "acknowledged_through": 1, "born_at": 1},
         operations=[entry] * limits.TRANSACTION_OPERATIONS_MAX,
         preconditions=[{**names, "version": 1}] * limits.TRANSACTION_PRECONDITIONS_MAX,
-        ranges=[{**stretch, "commit_ts": 9}] * limits.TRANSACTION_RANGES_MAX,
+        ranges=[{**key_range, "commit_ts": 9}] * limits.TRANSACTION_RANGES_MAX,
         metadata={"extra": {f"{n:02x}": "" for n in range(limits.METADATA_BYTES_MAX // 2)}},
     )
 

@@ -20,7 +20,7 @@ KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 Code = grpc.StatusCode
 
 
-async def refusal(node, *operations, **fields):
+async def commit_error(node, *operations, **fields):
     with pytest.raises(CallError) as error:
         await node.commit(*operations, **fields)
     return error.value
@@ -84,7 +84,7 @@ def test_expected_version_of_a_mark_is_checked(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             await node.commit(cursor("mine", 1, if_version=0))
-            error = await refusal(node, cursor("mine", 1, if_version=0))
+            error = await commit_error(node, cursor("mine", 1, if_version=0))
             assert error.code is Code.ABORTED
             (conflict,) = error.details.conflicts
             assert (conflict.agent_id, conflict.key) == ("", "cursor mine")
@@ -92,7 +92,7 @@ def test_expected_version_of_a_mark_is_checked(tmp_path):
             assert "\0" not in error.text
             assert "\\x00" not in error.text
             wanted = {"if_version": 7, "if_version_given": True}
-            error = await refusal(node, label("a", "x", 1, **wanted))
+            error = await commit_error(node, label("a", "x", 1, **wanted))
             (conflict,) = error.details.conflicts
             assert (conflict.agent_id, conflict.key) == ("a", "label x")
             await node.commit(cursor("mine", 2, if_version=1))
@@ -101,7 +101,7 @@ def test_expected_version_of_a_mark_is_checked(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("told", "reason", "code"),
+    ("system_op", "reason", "code"),
     [
         (label("a", "x", 9), "REASON_FUTURE_POINT", Code.OUT_OF_RANGE),
         (label("a", "x", 0), "REASON_LABEL_NOT_FOUND", Code.NOT_FOUND),
@@ -114,26 +114,28 @@ def test_expected_version_of_a_mark_is_checked(tmp_path):
         (lease("a", ""), "REASON_STALE_OWNER", Code.FAILED_PRECONDITION),
     ],
 )
-def test_mark_that_cannot_be_set_is_rejected_with_a_reason(tmp_path, told, reason, code):
+def test_system_record_that_cannot_be_set_is_rejected_with_a_reason(
+    tmp_path, system_op, reason, code
+):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             await node.commit(("late", "k", "1"))
-            error = await refusal(node, told, sequence=9)
+            error = await commit_error(node, system_op, sequence=9)
             assert (error.reason, error.code) == (reason, code)
-            again = await refusal(node, told, sequence=9)
+            again = await commit_error(node, system_op, sequence=9)
             assert again.details == error.details
             assert len((await node.call("state", "Replay"))[0].events) == 2
 
     run(scenario)
 
 
-def changed(told, **fields):
-    return {**told, **fields}
+def changed(system_op, **fields):
+    return {**system_op, **fields}
 
 
 @pytest.mark.parametrize(
-    ("told", "words"),
+    ("system_op", "words"),
     [
         (changed(label("a", "x", 1), key="k"), "leave it empty"),
         (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
@@ -160,11 +162,11 @@ def changed(told, **fields):
         (changed(cursor("mine", 1), agent_id="a"), "belongs to its namespace"),
     ],
 )
-def test_invalid_mark_is_rejected(tmp_path, told, words):
+def test_invalid_system_record_is_rejected(tmp_path, system_op, words):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            error = await refusal(node, told)
+            error = await commit_error(node, system_op)
             assert error.code in (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE)
             assert words in error.text
             assert len((await node.call("state", "Replay"))[0].events) == 1
@@ -180,11 +182,11 @@ def test_clients_cannot_name_internal_keys(tmp_path, agent_id, key):
     async def scenario():
         async with serving(tmp_path) as node:
             named = {"namespace": "ns", "agent_id": agent_id, "key": key}
-            error = await refusal(node, operation(agent_id, key, "1"))
+            error = await commit_error(node, operation(agent_id, key, "1"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
             wanted = {**named, "version": 0}
-            for beside in (("a", "k", "1"), cursor("mine", 0), label("a", "x", 1)):
-                error = await refusal(node, beside, preconditions=[wanted])
+            for extra_op in (("a", "k", "1"), cursor("mine", 0), label("a", "x", 1)):
+                error = await commit_error(node, extra_op, preconditions=[wanted])
                 assert error.reason == "REASON_INVALID_ARGUMENT"
             error = await node.expect_error("state", "Get", **named)
             assert error.reason == "REASON_INVALID_ARGUMENT"
@@ -196,11 +198,13 @@ def test_a_lease_is_renewed_alone_by_its_token(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             token = (await node.commit(lease("a", "x", "me", 10**7))).commit_ts
-            error = await refusal(node, lease("a", "x", "you", 10**7))
+            error = await commit_error(node, lease("a", "x", "you", 10**7))
             assert error.reason == "REASON_LEASE_HELD"
             assert (await node.commit(lease("a", "x", renew=token))).commit_ts == token
-            assert (await refusal(node, lease("a", "x", renew=9))).reason == "REASON_LEASE_LOST"
-            error = await refusal(node, lease("a", "x", renew=token), ("a", "k", "1"))
+            assert (
+                await commit_error(node, lease("a", "x", renew=9))
+            ).reason == "REASON_LEASE_LOST"
+            error = await commit_error(node, lease("a", "x", renew=token), ("a", "k", "1"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
             (page,) = await node.call("state", "ListLeases", namespace="ns")
             assert [(held.name, held.holder) for held in page.leases] == [("x", "me")]
@@ -212,7 +216,7 @@ def test_a_fork_is_the_only_operation_of_its_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            error = await refusal(node, fork("b", "a", 1), ("b", "k", "2"))
+            error = await commit_error(node, fork("b", "a", 1), ("b", "k", "2"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
             await node.commit(fork("b", "a", 1))
             got = await node.call("state", "Get", **{**KEY, "agent_id": "b"})
