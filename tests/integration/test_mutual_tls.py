@@ -97,12 +97,12 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
 
 
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
-    monkeypatch.setattr(_x509, "OWNER", "spiffe://corp/")
+    monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "spiffe://corp/")
     names = "--cert-name-patterns", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
         cluster.ca.issue_user("ada")
         # Signed by the same CA, but the name matches neither pattern.
-        monkeypatch.setattr(_x509, "OWNER", "statehouse://")
+        monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "statehouse://")
         cluster.ca.issue_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
             admin.auth.set_user("admin", ["admin"])

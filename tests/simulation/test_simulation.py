@@ -4,9 +4,6 @@ import os
 import re
 import subprocess
 import sys
-import time
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -108,13 +105,24 @@ def test_seed_is_deterministic_across_processes():
     assert traces(first) == traces(second)
 
 
+WITHOUT_CLOCKS = """
+import time
+from dataclasses import replace
+from tests.simulation.options import draw
+from tests.simulation.world import World
+
+for clock in ("monotonic", "time", "time_ns", "perf_counter"):
+    setattr(time, clock, lambda clock=clock: exit(f"time.{clock} was called"))
+assert World(replace(draw(7), faulty_s=10.0)).run().violation == ""
+"""
+
+
 @pytest.mark.essential
-def test_run_reads_no_real_clock(monkeypatch):
-    with monkeypatch.context() as patched:
-        for clock in ("monotonic", "time", "time_ns", "perf_counter"):
-            patched.setattr(time, clock, partial(pytest.fail, f"time.{clock} was called"))
-        report = World(replace(draw(7), faulty_s=10.0)).run()
-    assert report.violation == ""
+def test_run_reads_no_real_clock():
+    # In a process of its own, because finalizers and threads of other tests do read the clock.
+    command = [sys.executable, "-c", WITHOUT_CLOCKS]
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (run.returncode, run.stderr) == (0, "")
 
 
 def test_violation_prints_the_command_to_reproduce_it():

@@ -258,12 +258,14 @@ def test_stale_reads_stop_without_a_leader_if_rules_exist():
 
 
 def test_denials_do_not_fill_the_log(caplog, monkeypatch):
-    seconds = iter([1] * 100 + [2])
-    monkeypatch.setattr(time, "monotonic", lambda: next(seconds))
+    now_s = 1
+    monkeypatch.setattr(time, "monotonic", lambda: now_s)
     denials = Denials()
     with caplog.at_level("WARNING", logger="statehouse.access"):
-        for _ in range(101):
+        for _ in range(100):
             denials.note(user="eve")
+        now_s = 2
+        denials.note(user="eve")
     assert [record.message for record in caplog.records].count("Denied a call") == 21
     (summary,) = [record for record in caplog.records if record.message == "Denied more calls"]
     assert summary.fields == {"count": 80}
