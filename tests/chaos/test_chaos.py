@@ -68,6 +68,6 @@ def test_run_with_insufficient_coverage_fails_with_a_reproduction_command(tmp_pa
     )
     assert result.returncode == 1
     assert "VIOLATION: insufficient coverage: " in result.stdout
-    assert "operations, at least 1000000 were wanted" in result.stdout
+    assert "operations, at least 1000000 required" in result.stdout
     assert "reproduce: scripts/faults/chaos.py --minutes 0.02 --seed 5" in result.stdout
     assert f"artifacts: {tmp_path}" in result.stdout

@@ -50,11 +50,11 @@ from statehouse_server.core.query_results import (
     VersionRow,
 )
 from statehouse_server.core.system_records import Erasure, access
+from statehouse_server.storage.activity import Activity
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.history import History
 from statehouse_server.storage.integrity.verification import Verification
 from statehouse_server.storage.integrity.verified_reads import Known, Proven, ReadVerifier
-from statehouse_server.storage.mvcc.activity import Activity
 from statehouse_server.storage.mvcc.erased_events import later_erasures, with_erasures
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, followed

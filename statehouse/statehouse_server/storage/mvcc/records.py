@@ -13,10 +13,12 @@ import heapq
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
+from typing import Protocol
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.codec import TRIMMED, Latest
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import (
     Table,
     decode_record_suffix,
@@ -26,7 +28,6 @@ from statehouse_server.core.keys import (
     terminated,
 )
 from statehouse_server.core.model import Kind, Record
-from statehouse_server.storage.integrity.verified_reads import ReadVerifier
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
@@ -45,6 +46,16 @@ _Candidate = tuple[bytes, int, bytes, "Latest", "LineageSegment"]
 """The key without its agent, the segment's index, the row key, its last version, the segment."""
 
 
+class Verifier(Protocol):
+    """Checks reads against the hash chain; implemented in integrity/verified_reads.py."""
+
+    def check_value(self, record: bytes, row: bytes) -> None: ...
+
+    def check_latest(self, key: bytes, at: int, version: int) -> None: ...
+
+    def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError: ...
+
+
 class Records:
     """The versions of all keys up to commit_ts `last`."""
 
@@ -53,7 +64,7 @@ class Records:
         self._last = last
         self._lineage = lineage
         self._gaps = gaps
-        self.guard: ReadVerifier | None = None
+        self.guard: Verifier | None = None
         """If set, verifies every read."""
 
     # -- One key
