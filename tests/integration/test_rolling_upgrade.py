@@ -105,7 +105,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         cluster.spawn(1)
         node = cluster.node(1)
         assert node.ends(60), "the old release must refuse to run at the new level"
-        assert f"the cluster has feature level {LEVEL}, and" in node.last_log_lines()
+        assert f"the cluster has feature level {LEVEL}, but" in node.last_log_lines()
 
 
 SYSTEMCTL = f"""#!{sys.executable}
