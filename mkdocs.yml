@@ -73,11 +73,11 @@ nav:
           - sdk/reading.md
           - sdk/transactions.md
           - sdk/history.md
-          - sdk/following.md
+          - sdk/watches.md
           - sdk/forks.md
           - sdk/leases.md
           - sdk/effects.md
-          - sdk/forgetting.md
+          - sdk/erasure.md
           - sdk/cluster.md
           - sdk/asyncio.md
           - sdk/tracing.md

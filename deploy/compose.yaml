@@ -1,5 +1,5 @@
 # Three nodes on one machine: docker compose -f deploy/compose.yaml up --build
-# `secure` creates certificates in a volume, and renews them on every `up`. To add an agent,
+# `certs` creates certificates in a volume, and renews them on every `up`. To add an agent,
 # give its service that volume and STATEHOUSE_CREDENTIALS as below.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
@@ -7,45 +7,45 @@ x-node: &node
   <<: *image
   restart: on-failure
   stop_grace_period: 30s
-  depends_on: {secure: {condition: service_completed_successfully}}
+  depends_on: {certs: {condition: service_completed_successfully}}
 x-cluster: &cluster
   STATEHOUSE_PEERS: n1=n1:51051,n2=n2:51051,n3=n3:51051
-  STATEHOUSE_CREDENTIALS: /etc/statehouse/secure/admin.toml
+  STATEHOUSE_CREDENTIALS: /etc/statehouse/certs/admin.toml
 
 services:
-  secure:
+  certs:
     <<: *image
     command:
       - sh
       - -c
       - |
         cd /etc/statehouse
-        if test -d secure; then exec statehousectl cert renew; fi
+        if test -d certs; then exec statehousectl cert renew; fi
         statehousectl cert init n1=n1 n2=n2 n3=n3
-    volumes: ["secure:/etc/statehouse"]
+    volumes: ["certs:/etc/statehouse"]
   n1:
     <<: *node
     environment:
       <<: *cluster
       STATEHOUSE_NAME: n1
       STATEHOUSE_ADVERTISE: n1:50051
-      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n1
-    volumes: ["n1:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n1
+    volumes: ["n1:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
   n2:
     <<: *node
     environment:
       <<: *cluster
       STATEHOUSE_NAME: n2
       STATEHOUSE_ADVERTISE: n2:50051
-      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n2
-    volumes: ["n2:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n2
+    volumes: ["n2:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
   n3:
     <<: *node
     environment:
       <<: *cluster
       STATEHOUSE_NAME: n3
       STATEHOUSE_ADVERTISE: n3:50051
-      STATEHOUSE_CERTS_DIR: /etc/statehouse/secure/n3
-    volumes: ["n3:/var/lib/statehouse", "secure:/etc/statehouse:ro"]
+      STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n3
+    volumes: ["n3:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
 
-volumes: {n1: , n2: , n3: , secure: }
+volumes: {n1: , n2: , n3: , certs: }

@@ -1,9 +1,9 @@
-# A three-node cluster. Create the certificates first, and keep the directory `secure`:
+# A three-node cluster. Create the certificates first, and keep the directory `certs`:
 #   statehousectl cert init statehouse-0=statehouse-0.statehouse \
 #     statehouse-1=statehouse-1.statehouse statehouse-2=statehouse-2.statehouse
 #   for node in 0 1 2; do
-#     kubectl create secret generic statehouse-$node --from-file=secure/statehouse-$node; done
-#   kubectl create secret generic statehouse-admin --from-file=secure/admin.toml
+#     kubectl create secret generic statehouse-$node --from-file=certs/statehouse-$node; done
+#   kubectl create secret generic statehouse-admin --from-file=certs/admin.toml
 # Then set your image below, and: kubectl apply -f deploy/kubernetes.yaml
 # Agents in the same namespace mount a secret with a user's credentials file, and set
 # STATEHOUSE_CREDENTIALS to its path.
@@ -80,9 +80,9 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /var/lib/statehouse}
-            - {name: secure, mountPath: /etc/statehouse, readOnly: true}
+            - {name: certs, mountPath: /etc/statehouse, readOnly: true}
       volumes:
-        - name: secure
+        - name: certs
           projected:
             defaultMode: 0440
             sources:

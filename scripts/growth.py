@@ -60,7 +60,7 @@ def _costs(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements
     violations: list[str] = []
     for events in sorted(arguments.events or [50_000, 5_000_000]):
         cluster = clusters.populated(directory / f"grown-{events}", events)
-        scratch = cluster.folder / "scratch"
+        scratch = cluster.directory / "scratch"
         cpu_costs = costs.measure(cluster.node(1).data / "state", scratch)
         shutil.rmtree(scratch)
         try:
@@ -181,7 +181,7 @@ def _copy(
     copy = directory / "joined"
     shutil.rmtree(copy, ignore_errors=True)
     source = clusters.populated(directory / f"{name}-{events}", events, value_bytes, **options)
-    shutil.copytree(source.folder, copy)
+    shutil.copytree(source.directory, copy)
     return copy
 
 

@@ -40,7 +40,7 @@ def _print_status(cluster: LocalCluster) -> int:
     reports = cluster.reports()
     for report in reports:
         print(report)
-    writes = cluster.takes_writes()
+    writes = cluster.accepts_writes()
     print("the cluster is accepting writes" if writes else "the cluster is not accepting writes")
     print(f"export STATEHOUSE_URL={cluster.endpoints}")
     return 0 if writes and all(report.is_up for report in reports) else 1

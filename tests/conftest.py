@@ -142,6 +142,6 @@ def agent_id() -> str:
 
 def _stop(running: LocalCluster) -> None:
     # Keep the directory: it has the node logs, and pytest deletes those of older runs.
-    killed = running.stop(timeout_s=60)
+    killed = running.stop(timeout=60)
     if killed:
-        raise RuntimeError(f"{', '.join(killed)} did not stop on SIGTERM; see {running.folder}")
+        raise RuntimeError(f"{', '.join(killed)} did not stop on SIGTERM; see {running.directory}")

@@ -22,7 +22,7 @@ from tools import Toolbox
 from statehouse import ConflictError, Statehouse, StatehouseError
 
 STEPS_MAX = 100
-QUESTION = "How many lines of Python are there, and which folder has the most?"
+QUESTION = "How many lines of Python are there, and which directory has the most?"
 
 
 class Console:
@@ -50,9 +50,9 @@ class Agent:
         self._console = console
 
     def ask(self, question: str) -> int:
-        folder = str(Path(self._options.folder).resolve())
-        planner = self._planner(Toolbox(Path(folder), self._options.reports))
-        return self._work(self._memory.start(question, folder, planner.outline(question)))
+        directory = str(Path(self._options.directory).resolve())
+        planner = self._planner(Toolbox(Path(directory), self._options.reports))
+        return self._work(self._memory.start(question, directory, planner.outline(question)))
 
     def resume(self) -> int:
         session = self._memory.current()
@@ -63,7 +63,7 @@ class Agent:
         return self._work(session)
 
     def _work(self, session: Session) -> int:
-        tools = Toolbox(Path(session.folder), self._options.reports)
+        tools = Toolbox(Path(session.directory), self._options.reports)
         planner = self._planner(tools)
         while session.answer is None:
             if len(session.steps) >= STEPS_MAX:
@@ -89,7 +89,7 @@ class Agent:
         done = Step(action, self._act(session, action, tools))
         self._memory.finish(session, number, done)
         answer = action.arguments["text"] if action.tool == FINAL else None
-        return Session(session.id, session.question, session.folder, [*steps, done], answer)
+        return Session(session.id, session.question, session.directory, [*steps, done], answer)
 
     def _act(self, session: Session, action: Action, tools: Toolbox) -> dict[str, object]:
         if action.tool in (NOTE, FINAL):
@@ -161,7 +161,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("command", nargs="?", choices=["ask", "resume", "replay", "reset"])
     parser.add_argument("question", nargs="?", default="", help=f"default: {QUESTION}")
-    parser.add_argument("--folder", default=".", help="directory to examine")
+    parser.add_argument("--directory", default=".", help="directory to examine")
     parser.add_argument("--reports", type=Path, default=Path("reports"), help="output directory")
     parser.add_argument("--model", help="module:function, prompt to text; default: built-in rules")
     parser.add_argument("--step-by-step", action="store_true", help="wait for Enter before a step")

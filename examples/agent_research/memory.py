@@ -37,7 +37,7 @@ class Session:
 
     id: str
     question: str
-    folder: str
+    directory: str
     steps: list[Step]
     answer: str | None
 
@@ -50,13 +50,13 @@ class Memory:
         self._agent_id = agent_id
         self._acknowledged = acknowledged
 
-    def start(self, question: str, folder: str, outline: list[str]) -> Session:
+    def start(self, question: str, directory: str, outline: list[str]) -> Session:
         """Store a new question and make it the current session."""
-        session = Session(uuid.uuid4().hex[:8], question, folder, [], None)
+        session = Session(uuid.uuid4().hex[:8], question, directory, [], None)
         prefix = f"session/{session.id}"
         with self._transaction(session.id, "asked") as tx:
             tx.write(self._agent_id, CURRENT, {"id": session.id})
-            asked = {"question": question, "folder": folder}
+            asked = {"question": question, "directory": directory}
             tx.write(self._agent_id, f"{prefix}/question", asked, if_absent=True)
             tx.write(self._agent_id, f"{prefix}/plan", {"steps": outline}, if_absent=True)
         self._report("asked", tx, [CURRENT, f"{prefix}/question", f"{prefix}/plan"])
@@ -84,7 +84,7 @@ class Memory:
         return Session(
             identifier,
             _field(asked, "question"),
-            _field(asked, "folder"),
+            _field(asked, "directory"),
             steps,
             answer,
         )

@@ -137,10 +137,10 @@ class RulePlanner:
     def outline(self, question: str) -> list[str]:
         subject = Subject.of(question)
         return [
-            f"list the {subject.files} by folder",
-            f"count the {subject.counted} in each folder",
+            f"list the {subject.files} by directory",
+            f"count the {subject.counted} in each directory",
             "add them up, and take the average",
-            "note which folder has the most",
+            "note which directory has the most",
             "write a report, and answer",
         ]
 
@@ -161,21 +161,21 @@ def _count_everything(question: str, subject: Subject) -> Script:
         yield _final(f"There are no {subject.files} to look at.")
         return
     counts: dict[str, int] = {}
-    for group in _groups(list(listed["folders"])):
-        arguments = {"folders": group, "suffix": subject.suffix, "what": subject.what}
+    for group in _groups(list(listed["directories"])):
+        arguments = {"directories": group, "suffix": subject.suffix, "what": subject.what}
         result = yield Action("count", arguments, f"to count in {' and '.join(group)}")
         counts[" and ".join(group)] = result.get("count", 0)
     total = yield Action("calculate", {"expression": " + ".join(map(str, counts.values()))}, "sum")
     expression = f"{total.get('value', 0)} / {listed['files']}"
     average = yield Action("calculate", {"expression": expression}, "average per file")
-    most = max(counts, key=lambda folder: counts[folder])
+    most = max(counts, key=lambda directory: counts[directory])
     yield Action(NOTE, {"text": f"{most} has the most: {counts[most]}"}, "worth remembering")
     answer = (
         f"{total.get('value')} {subject.counted} in {listed['files']} {subject.files}, "
         f"{average.get('value', 0):.1f} a file; the most are in {most} ({counts[most]})."
     )
-    rows = "\n".join(f"| {folder} | {count} |" for folder, count in counts.items())
-    report = f"# {question}\n\n{answer}\n\n| folder | {subject.counted} |\n|---|---|\n{rows}\n"
+    rows = "\n".join(f"| {directory} | {count} |" for directory, count in counts.items())
+    report = f"# {question}\n\n{answer}\n\n| directory | {subject.counted} |\n|---|---|\n{rows}\n"
     yield Action(
         "write_report", {"name": "report.md", "text": report}, "so that others can read it"
     )
@@ -186,6 +186,6 @@ def _final(text: str) -> Action:
     return Action(FINAL, {"text": text}, "the question is answered")
 
 
-def _groups(folders: list[str]) -> list[list[str]]:
-    separate, rest = folders[:SEPARATE_STEPS_MAX], folders[SEPARATE_STEPS_MAX:]
-    return [[folder] for folder in separate] + ([rest] if rest else [])
+def _groups(directories: list[str]) -> list[list[str]]:
+    separate, rest = directories[:SEPARATE_STEPS_MAX], directories[SEPARATE_STEPS_MAX:]
+    return [[directory] for directory in separate] + ([rest] if rest else [])

@@ -32,8 +32,8 @@ class ToolError(Exception):
 class Toolbox:
     """The tools, bound to an input directory and a directory for reports."""
 
-    def __init__(self, folder: Path, reports: Path) -> None:
-        self._folder = folder.resolve()
+    def __init__(self, directory: Path, reports: Path) -> None:
+        self._directory = directory.resolve()
         self._reports = reports
         self._tools: dict[str, Callable[..., dict[str, Any]]] = {
             "list_files": self.list_files,
@@ -58,14 +58,16 @@ class Toolbox:
 
     def list_files(self, suffix: str) -> dict[str, Any]:
         """Count the files with this suffix in each top-level directory; "." is the root."""
-        folders = Counter(path.parts[0] if path.parts[1:] else "." for path in self._walk(suffix))
-        return {"folders": dict(sorted(folders.items())), "files": folders.total()}
+        directories = Counter(
+            path.parts[0] if path.parts[1:] else "." for path in self._walk(suffix)
+        )
+        return {"directories": dict(sorted(directories.items())), "files": directories.total()}
 
-    def count(self, folders: list[str], suffix: str, what: str) -> dict[str, Any]:
+    def count(self, directories: list[str], suffix: str, what: str) -> dict[str, Any]:
         """Count lines, words or occurrences of a text in the given top-level directories."""
         files = total = 0
         for path in self._walk(suffix):
-            if (path.parts[0] if path.parts[1:] else ".") not in folders:
+            if (path.parts[0] if path.parts[1:] else ".") not in directories:
                 continue
             total += _count(self._text(path), what)
             files += 1
@@ -73,10 +75,10 @@ class Toolbox:
 
     def read_file(self, path: str, lines: int = 20) -> dict[str, Any]:
         """Return the first lines of a file."""
-        inside = (self._folder / path).resolve()
-        if not inside.is_relative_to(self._folder):
-            raise ToolError(f"{path} is not inside {self._folder}")
-        text = self._text(inside.relative_to(self._folder)).splitlines()
+        inside = (self._directory / path).resolve()
+        if not inside.is_relative_to(self._directory):
+            raise ToolError(f"{path} is not inside {self._directory}")
+        text = self._text(inside.relative_to(self._directory)).splitlines()
         return {"path": path, "lines": text[:lines], "more": len(text) > lines}
 
     def calculate(self, expression: str) -> dict[str, Any]:
@@ -95,16 +97,16 @@ class Toolbox:
         return {"path": str(target), "bytes": len(text.encode())}
 
     def _walk(self, suffix: str) -> Iterator[Path]:
-        for here, folders, files in os.walk(self._folder):
-            folders[:] = sorted(f for f in folders if f not in SKIPPED and not _hidden(f))
+        for here, directories, files in os.walk(self._directory):
+            directories[:] = sorted(f for f in directories if f not in SKIPPED and not _hidden(f))
             for name in sorted(files):
                 path = Path(here) / name
                 # A symlink may point outside the directory.
                 if name.endswith(suffix) and not _hidden(name) and not path.is_symlink():
-                    yield path.relative_to(self._folder)
+                    yield path.relative_to(self._directory)
 
     def _text(self, path: Path) -> str:
-        with (self._folder / path).open("rb") as file:
+        with (self._directory / path).open("rb") as file:
             return file.read(FILE_BYTES_MAX).decode(errors="replace")
 
 

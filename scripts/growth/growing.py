@@ -39,7 +39,7 @@ def grow(
 
     Afterwards `node` can be started, and other nodes can join it.
     """
-    node.folder.mkdir(parents=True, exist_ok=True)
+    node.directory.mkdir(parents=True, exist_ok=True)
     began = time.monotonic()
     settings = {
         "name": node.name,

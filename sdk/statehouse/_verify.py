@@ -172,13 +172,13 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Verif
 def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
     """Return whether the event erases a value that `commit_ts` wrote."""
     for operation in event.operations:
-        mark = operation.mark
+        system_change = operation.system_change
         if (
-            isinstance(mark, ErasureChange)
+            isinstance(system_change, ErasureChange)
             and operation.namespace == erased.namespace
             # In the replay of one agent, the erasure of a fork also covers what it inherited.
             and (operation.agent_id == erased.agent_id or event.agent_id)
-            and mark.covers(erased.key, commit_ts)
+            and system_change.covers(erased.key, commit_ts)
         ):
             return True
     return False
@@ -220,8 +220,8 @@ def leaves_out(event: ReplayEvent) -> bool:
         body = body_of(event.proof.body if event.proof else b"")
     except BodyError:
         return False
-    marks = [operation.mark for operation in event.operations]
-    if len(marks) == 1 and isinstance(marks[0], ErasureChange) and marks[0].through:
+    changes = [operation.system_change for operation in event.operations]
+    if len(changes) == 1 and isinstance(changes[0], ErasureChange) and changes[0].through:
         return False  # A fork's replay omits the removal of its ancestor in the same commit.
     reported = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
     committed = Counter(operation[:2] for operation in body.operations)
@@ -267,7 +267,9 @@ def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
         is_gone = operation.erased or operation.trimmed
         is_same = recorded == written or (recorded is not None and is_gone)
         if not is_same or action != operation.action:
-            subject = operation.mark or f"version {operation.version} of key {operation.key!r}"
+            subject = (
+                operation.system_change or f"version {operation.version} of key {operation.key!r}"
+            )
             return f"{subject} is not what was committed"
     return None
 
@@ -286,8 +288,8 @@ def _as_written(metadata: Metadata) -> tuple[Any, ...]:
 def _as_recorded(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:
     """Return the operation as it appears in the event's body."""
     agent_id, key, kind, value = operation.agent_id, operation.key, 0, b""
-    if operation.mark is not None:
-        agent_id, key, value = _recorded_mark(operation)
+    if operation.system_change is not None:
+        agent_id, key, value = _system_record(operation)
         kind = 1 if value else 0
     elif not operation.deleted:
         value = stored or b""
@@ -301,43 +303,57 @@ def _as_recorded(operation: Operation, stored: bytes | None, salt: bytes) -> Bod
 _ACCESS: Final = "\0access"
 
 
-def _recorded_mark(operation: Operation) -> tuple[str, str, bytes]:
+def _system_record(operation: Operation) -> tuple[str, str, bytes]:
     """Return the reserved agent and key, and the value, that store a system record."""
-    mark: Any = operation.mark
-    agent_id, is_gone = operation.agent_id, getattr(mark, "deleted", False)
+    system_change: Any = operation.system_change
+    agent_id, is_gone = operation.agent_id, getattr(system_change, "deleted", False)
     parts: Any = None
-    match mark.kind:
+    match system_change.kind:
         case "label":
-            key, parts, is_gone = f"\0label\0{mark.name}", mark.commit_ts, not mark.commit_ts
+            key, parts, is_gone = (
+                f"\0label\0{system_change.name}",
+                system_change.commit_ts,
+                not system_change.commit_ts,
+            )
         case "fork":
-            key, parts = "\0fork", [mark.parent_id, mark.commit_ts]
+            key, parts = "\0fork", [system_change.parent_id, system_change.commit_ts]
         case "removal":
             key = "\0removed"
         case "erasure":
-            key, parts = "\0erased", [mark.key, mark.prefix, mark.before]
+            key, parts = "\0erased", [system_change.key, system_change.prefix, system_change.before]
         case "lease":
-            key, is_gone = f"\0lease\0{mark.name}", not mark.ttl_us
-            parts = [mark.holder, mark.ttl_us]
+            key, is_gone = f"\0lease\0{system_change.name}", not system_change.ttl_us
+            parts = [system_change.holder, system_change.ttl_us]
         case "cursor":
-            agent_id, key = "\0cursors", mark.name
-            parts = [mark.position, mark.agent_id, mark.prefix]
+            agent_id, key = "\0cursors", system_change.name
+            parts = [system_change.position, system_change.agent_id, system_change.prefix]
         case "rule":
-            agent_id, key = "\0rules", bytes_of([mark.agent_prefix, mark.key_prefix]).decode()
-            parts = [mark.versions, mark.duration_us]
+            agent_id, key = (
+                "\0rules",
+                bytes_of([system_change.agent_prefix, system_change.key_prefix]).decode(),
+            )
+            parts = [system_change.versions, system_change.duration_us]
         case "user":
-            tokens = [[token.token_id, token.digest, token.expires_at_us] for token in mark.tokens]
-            agent_id, key, parts = _ACCESS, f"user/{mark.name}", [list(mark.roles), tokens]
+            tokens = [
+                [token.token_id, token.digest, token.expires_at_us]
+                for token in system_change.tokens
+            ]
+            agent_id, key, parts = (
+                _ACCESS,
+                f"user/{system_change.name}",
+                [list(system_change.roles), tokens],
+            )
         case "role":
-            agent_id, key = _ACCESS, f"role/{mark.name}"
+            agent_id, key = _ACCESS, f"role/{system_change.name}"
             parts = [
                 [list(grant.verbs), grant.namespace, grant.agents, grant.exact]
-                for grant in mark.grants
+                for grant in system_change.grants
             ]
-            limits = mark.quota.to_dict()
+            limits = system_change.quota.to_dict()
             limits["followers"] = limits.pop("watchers")  # the name that is hashed
             if quota := {name: limit for name, limit in limits.items() if limit}:
                 parts = {"grants": parts, "quota": quota}
         case _:
-            agent_id, key = _ACCESS, f"ban/{mark.owner or mark.serial}"
-            parts = mark.issued_before_s if mark.owner else None
+            agent_id, key = _ACCESS, f"ban/{system_change.owner or system_change.serial}"
+            parts = system_change.issued_before_s if system_change.owner else None
     return agent_id, key, b"" if is_gone else bytes_of(parts)

@@ -213,7 +213,7 @@ class TooLargeError(InvalidRequestError):
         self.actual = actual
 
     @classmethod
-    def over(
+    def for_limit(
         cls, limit_name: str, maximum: int, actual: int, found: str, advice: str
     ) -> TooLargeError:
         """Build an error whose message states what was found, the limit, and the advice."""

@@ -147,7 +147,7 @@ def _bounded(encoded: Encoded) -> Encoded:
     size = len(encoded.data)
     if size > VALUE_BYTES_MAX:
         found, advice = f"the value takes {size} bytes", "split it, or store a reference"
-        raise TooLargeError.over("value_bytes_max", VALUE_BYTES_MAX, size, found, advice)
+        raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, found, advice)
     return encoded
 
 

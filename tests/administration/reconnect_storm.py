@@ -37,7 +37,7 @@ OWN_CONNECTION = (("grpc.use_local_subchannel_pool", 1),)
 def reconnect_all(cluster: SecureCluster, count: int) -> float:
     """Return the seconds until all clients were served; assert that the leader did not change."""
     pids = [node.pid() for node in cluster.nodes]
-    with cluster.client() as admin, StallDetector(cluster.folder, pids) as detector:
+    with cluster.client() as admin, StallDetector(cluster.directory, pids) as detector:
         before = eventually(lambda: _status_of_leader(admin))
         served_s = asyncio.run(_read_concurrently(before.address, cluster.credentials(), count))
         after = admin.cluster.status()

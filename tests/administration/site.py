@@ -57,7 +57,7 @@ class Node:
         return self.data.with_suffix(".log")
 
     def runs(self) -> bool:
-        return self.process is not None and self.process.runs(str(self.data))
+        return self.process is not None and self.process.is_running(str(self.data))
 
     def start(self) -> None:
         command = [sys.executable, "-m", "statehouse_server.daemon", "--name", self.name]
@@ -90,7 +90,7 @@ class Site:
     """All machines. `members` should serve; `strays` were removed but are still running."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory
+        self.directory = directory
         self.base_port = free_base_port(MACHINES)
         self.members: dict[str, Node] = {}
         self.strays: list[Node] = []
@@ -115,7 +115,7 @@ class Site:
     def node(self, name: str, *arguments: str, machine: int | None = None) -> Node:
         """Create a node with an empty disk, without starting it."""
         self.disks_used += 1
-        data = self.folder / f"{name}-disk{self.disks_used}"
+        data = self.directory / f"{name}-disk{self.disks_used}"
         machine = self.free_machine() if machine is None else machine
         return Node(name, machine, data, self.base_port, arguments)
 
@@ -178,7 +178,9 @@ class Site:
             if not problem:
                 return
             if time.monotonic() > began_s + SETTLE_TIMEOUT_S:
-                raise AssertionError(f"{problem}, {SETTLE_TIMEOUT_S:g} s later; see {self.folder}")
+                raise AssertionError(
+                    f"{problem}, {SETTLE_TIMEOUT_S:g} s later; see {self.directory}"
+                )
             time.sleep(0.1)
 
     def _problem(self, goal: int) -> tuple[str, int]:
@@ -201,7 +203,7 @@ class Site:
     def new_lines(self) -> list[str]:
         """Return the new log lines of all current and former nodes since the last call."""
         lines = []
-        for log in self.folder.glob("*.log"):
+        for log in self.directory.glob("*.log"):
             begin = self._read_bytes.get(log, 0)
             new = log.read_bytes()[begin:]
             # Leave an incomplete last line for the next call.

@@ -96,7 +96,7 @@ def test_stepping_and_dragging_show_the_state_at_the_selected_commit(visit, clie
     then = client.snapshot(walker, at=at).records
     expect(page.locator(".state tbody").first).to_contain_text(f"v{then['tally'].version}")
     page.locator("[data-open='step/']").click()
-    expect(page.locator(".folder tr")).to_have_count(1 + len(then) - 1)
+    expect(page.locator(".key-group tr")).to_have_count(1 + len(then) - 1)
 
 
 def test_keyboard_navigation_reaches_everything_and_keeps_focus(visit, client, walker):

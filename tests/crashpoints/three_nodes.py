@@ -63,7 +63,7 @@ def _crash(
     # The remaining two nodes must keep committing.
     workload.run(cluster.endpoints, 3, lambda: True)
     cluster.spawn(number)
-    cluster.wait(lambda reports: all(item.serving for item in reports), timeout_s=SERVES_TIMEOUT_S)
+    cluster.wait(lambda reports: all(item.serving for item in reports), timeout=SERVES_TIMEOUT_S)
     results.reopened_s.append(time.monotonic() - began_s)
 
 

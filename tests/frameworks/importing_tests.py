@@ -19,9 +19,9 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
+from statehouse.integrations.importers.cli import _copy_sessions, main
 from statehouse.integrations.importers.database import open_sqlite
-from statehouse.integrations.importers.program import _copy_sessions, main
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writing
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, UnavailableError
@@ -69,7 +69,7 @@ def fill(saver):
 def check_that_threads_go_on(source, official):
     """Import threads, compare their whole history, and resume them in both stores."""
     total = len(list(official.list(None)))
-    assert run(source) == (0, f"{total} checkpoints are new, 0 were there already\n")
+    assert run(source) == (0, f"{total} checkpoints imported, 0 already present\n")
     ours, theirs = agent(StatehouseSaver()), agent(official)
     for name in ("a", "b/ü"):
         expected = list(theirs.get_state_history(thread(name)))
@@ -176,7 +176,7 @@ def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
         root = {"configurable": {"thread_id": "a", "checkpoint_ns": ""}}
         config = official.put(root, checkpoint, {}, {})
         official.put_writes(config, [("tool", Touching(witness))], "task")
-    assert run(file) == (0, "1 checkpoints are new, 0 were there already\n")
+    assert run(file) == (0, "1 checkpoints imported, 0 already present\n")
     assert not witness.exists()
     with StatehouseSaver(serde=serde) as saver:
         assert saver.get_tuple(config).checkpoint["id"] == checkpoint["id"]
@@ -208,7 +208,7 @@ def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, t
         for key, ttl in (("likes", None), ("mood", 60), ("expired", -1)):
             official.put(ada, key, {"is": 1}, ttl=ttl)
         official.conn.execute("UPDATE store SET created_at = '2025-01-02 03:04:05'")
-        assert run(file) == (0, "2 store items are new, 0 were there already, 1 had expired\n")
+        assert run(file) == (0, "2 store items imported, 0 already present, 1 expired\n")
         assert store.get(ada, "likes").created_at == datetime(2025, 1, 2, 3, 4, 5, tzinfo=UTC)
         assert statehouse.get("store/memories", "ada/:mood")["ttl_minutes"] == 60
         official.put(ada, "likes", {"is": 2})
@@ -229,7 +229,7 @@ def test_sessions_in_a_renamed_table_are_found_and_corrupt_rows_named(statehouse
         fill(saver)
     code, output = run(file)
     assert code == 1
-    assert "1 items are new" in output
+    assert "1 items imported" in output
     assert "session ada: not copied: row 2" in output
     assert agent(StatehouseSaver()).get_state(thread("b/ü")).interrupts
 
@@ -239,7 +239,7 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
         total = len(list(official.list(None)))
-    put, calls = writing.put, []
+    put, calls = writer.put, []
 
     def breaking(*arguments):
         calls.append(arguments)
@@ -248,12 +248,12 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
         return put(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(writing, "put", breaking)
+        patch.setattr(writer, "put", breaking)
         code, output = run(file)
     assert (code, len(calls)) == (1, 6)
     assert "repeat the import to resume" in output
-    assert run(file) == (0, f"{total - 5} checkpoints are new, 5 were there already\n")
-    assert run(file) == (0, f"0 checkpoints are new, {total} were there already\n")
+    assert run(file) == (0, f"{total - 5} checkpoints imported, 5 already present\n")
+    assert run(file) == (0, f"0 checkpoints imported, {total} already present\n")
 
 
 def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_path):
@@ -277,8 +277,8 @@ def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_pa
     with SqliteSaver.from_conn_string(str(file)) as official:
         theirs, ours = graph(official), graph(StatehouseSaver())
         theirs.invoke({"messages": ["hello"]}, thread("a"), durability="sync")
-        assert imported == [(0, "2 checkpoints are new, 0 were there already\n")]
-        assert run(file) == (0, "1 checkpoints are new, 1 were there already\n")
+        assert imported == [(0, "2 checkpoints imported, 0 already present\n")]
+        assert run(file) == (0, "1 checkpoints imported, 1 already present\n")
         assert ours.get_state(thread("a")) == theirs.get_state(thread("a"))
         assert ours.get_state(thread("a")).interrupts
         for app, answer in ((ours, "yes"), (theirs, "no")):
@@ -300,7 +300,7 @@ def test_rejected_session_does_not_block_the_others(statehouse, tmp_path):
     asyncio.run(write())
     code, output = run(file)
     assert code == 1
-    assert "1 items are new" in output
+    assert "1 items imported" in output
     assert "odd: not all of it was copied" in output
 
 
@@ -321,10 +321,10 @@ def test_openai_sessions_are_imported_unless_they_conflict(statehouse, tmp_path)
 
     asyncio.run(write("ada", items[:1200]))
     asyncio.run(write("bob", items[:3]))
-    assert run(file) == (0, "1203 items are new, 0 were there already\n")
+    assert run(file) == (0, "1203 items imported, 0 already present\n")
     asyncio.run(write("ada", items[1200:]))
     asyncio.run(in_statehouse("bob", items[7:8]))  # Continues in the source.
-    assert run(file) == (0, "300 items are new, 1203 were there already\n")
+    assert run(file) == (0, "300 items imported, 1203 already present\n")
     assert asyncio.run(in_statehouse("ada")) == items
     assert asyncio.run(in_statehouse("bob")) == [*items[:3], items[7]]
     asyncio.run(write("bob", items[4:5]))  # And in Statehouse.

@@ -9,7 +9,7 @@ from statehouse.integrations.langgraph import (
     LostValueError,
     StatehouseSaver,
     StatehouseStore,
-    deleting,
+    deletion,
     thread_ids,
 )
 
@@ -265,7 +265,7 @@ def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
             commits += 1
             return saver._begin(*names, **metadata)
 
-        saver._clients.run(deleting.prune, saver.codec, begin, str(position), True)
+        saver._clients.run(deletion.prune, saver.codec, begin, str(position), True)
         for checkpoint in (config, put_draft(saver, config, "public")):
             values = saver.get_tuple(checkpoint).checkpoint["channel_values"]
             assert values == {"draft": "public", "title": "unchanged"}

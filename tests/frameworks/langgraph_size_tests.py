@@ -15,7 +15,7 @@ from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
-from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reading
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reader
 
 from statehouse import AsyncTransaction, Statehouse
 
@@ -229,7 +229,7 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
     assert calls == ["Scan", "ReadMany", "ReadMany"]
     assert found[49:] == [saver.get_tuple(saved.config) for saved in found[49:]]
     # As if each had the maximum size.
-    monkeypatch.setattr(reading, "LOAD_BYTES_MAX", 1)
+    monkeypatch.setattr(reader, "LOAD_BYTES_MAX", 1)
     calls.clear()
     listed = saver.list(THREAD)
     assert [next(listed), next(listed)] == found[:2]

@@ -166,7 +166,7 @@ class Thread(MemoryAdapter):
 
     def rows(self, thread=THREAD):
         self.stop()
-        return Rows(self.cluster.folder, thread)
+        return Rows(self.cluster.directory, thread)
 
     def records(self, thread):
         with self.rows(thread) as rows:
@@ -261,11 +261,11 @@ class Thread(MemoryAdapter):
 
     def snapshot_store(self):
         self.stop()
-        return self._copy_store(self.cluster.folder / "n1" / "data")
+        return self._copy_store(self.cluster.directory / "n1" / "data")
 
     def restore_store(self, token):
         self.stop()
-        self._restore_store(token, self.cluster.folder / "n1" / "data")
+        self._restore_store(token, self.cluster.directory / "n1" / "data")
         shutil.rmtree(Path(token).parent)
 
 

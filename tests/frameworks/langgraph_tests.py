@@ -20,7 +20,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, StateGraph
-from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deleting, reading
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deletion, reader
 from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, InvalidRequestError, StaleOwnerError, Statehouse
@@ -189,7 +189,7 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
 
 
 def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
-    monkeypatch.setattr(reading, "ANCESTOR_BATCH_SIZE", 4)
+    monkeypatch.setattr(reader, "ANCESTOR_BATCH_SIZE", 4)
     app, client, calls = with_deltas(saver), saver._clients.blocking._client, []
     for number in range(5):
         app.invoke({"log": [number]}, THREAD)
@@ -212,7 +212,7 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
 
 def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
     """The thread runs between each pair of the deletion's commits in turn."""
-    monkeypatch.setattr(deleting, "OPERATIONS_MAX", 1)
+    monkeypatch.setattr(deletion, "OPERATIONS_MAX", 1)
     app, position, commits = two_steps(saver), 0, 0
     while commits >= position:
         thread, commits = {"configurable": {"thread_id": str(position)}}, 0
@@ -226,14 +226,14 @@ def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
 
         for run_id in ("a", "b"):
             app.invoke({"log": [run_id]}, thread | {"metadata": {"run_id": run_id}})
-        saver._clients.run(deleting.delete_for_runs, saver.codec, begin, ["b"])
+        saver._clients.run(deletion.delete_for_runs, saver.codec, begin, ["b"])
         assert app.invoke({"log": ["d"]}, thread)["log"][-3:] == ["d", "first", "second"]
         position += 1
     assert position > 5
 
 
 def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
-    monkeypatch.setattr(deleting, "OPERATIONS_MAX", 1)
+    monkeypatch.setattr(deletion, "OPERATIONS_MAX", 1)
     two_steps(saver).invoke({"log": []}, THREAD | {"metadata": {"run_id": "a"}})
     commits = [1, 2, 3]
 
@@ -244,7 +244,7 @@ def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
         return saver._begin(*names, **metadata)
 
     with pytest.raises(KeyboardInterrupt):
-        saver._clients.run(deleting.delete_for_runs, saver.codec, begin, ["a"])
+        saver._clients.run(deletion.delete_for_runs, saver.codec, begin, ["a"])
     saver.delete_for_runs(["a"])
     assert saver._clients.blocking.list_keys("t", prefix="langgraph/write/") == []
 

@@ -31,8 +31,8 @@ from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.mcp_server.cli import MEMORY, server
 from statehouse.integrations.mcp_server.memory import Memory
-from statehouse.integrations.mcp_server.program import MEMORY, server
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import LocalCluster

@@ -159,8 +159,8 @@ def test_replay_needs_no_provider(agent, provider, statehouse):
         assert in_all_ways(agent, "hello") == first == ["m: HELLO"] * 4
     assert len(provider.asked) == asked
     for call in run.calls:
-        assert call.about["tokens"] == {"input": 10, "output": 5}
-        assert (call.about["asked"], call.about["answered"]) == ("hello", "m: HELLO")
+        assert call.info["tokens"] == {"input": 10, "output": 5}
+        assert (call.info["asked"], call.info["answered"]) == ("hello", "m: HELLO")
     assert run.cost() == pytest.approx(4 * 20e-6)
 
 
@@ -200,7 +200,7 @@ def test_fork_uses_another_model(agent, statehouse):
             "small: TWO",
             "small: THREE",
         ]
-    assert [call.about["name"] for call in Run.load("scout-b", "trip", statehouse).calls] == [
+    assert [call.info["name"] for call in Run.load("scout-b", "trip", statehouse).calls] == [
         "m",
         "small",
         "small",
@@ -221,8 +221,8 @@ def test_rate_limited_calls(kind, provider, statehouse, no_sleep):
     with record("scout", "trip", client=statehouse):
         first = program()
     run = Run.load("scout", "trip", statehouse)
-    assert [call.about["status"] for call in run.calls] == [429, 429, 429, 429, 200]
-    assert run.calls[0].about["error"] == "429 too many requests"
+    assert [call.info["status"] for call in run.calls] == [429, 429, 429, 429, 200]
+    assert run.calls[0].info["error"] == "429 too many requests"
     no_sleep()
     with replay(run):
         assert program() == first
@@ -238,7 +238,7 @@ def test_connection_that_breaks_mid_response(agent, statehouse):
     with record("scout", "trip", client=statehouse):
         first = program()
     run = Run.load("scout", "trip", statehouse)
-    assert run.calls[0].about["state"] == "failed"
+    assert run.calls[0].info["state"] == "failed"
     with replay(run):
         assert program() == first
 

@@ -19,7 +19,7 @@ class Authority:
     """A certificate authority (CA) that signs anything."""
 
     def __init__(self, directory: Path, pair: KeyPair | None = None) -> None:
-        self.folder = directory
+        self.directory = directory
         self.pair = pair or _x509.create_ca(datetime.now(UTC))
 
     def make(
@@ -40,7 +40,7 @@ class Authority:
 
     def store(self, directory: str, pair: KeyPair) -> Path:
         """Write a node's certificate directory and return its path."""
-        path = self.folder / directory
+        path = self.directory / directory
         path.mkdir(parents=True, exist_ok=True)
         key = path / "node.key"
         key.touch(0o600)

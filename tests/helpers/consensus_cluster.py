@@ -190,7 +190,7 @@ class Cluster:
     """Nodes by name; each can be stopped and restarted with its data directory."""
 
     def __init__(self, directory: Path, size: int, **bounds: int) -> None:
-        self.folder = directory
+        self.directory = directory
         self.bounds = bounds
         names = [f"n{number}" for number in range(1, size + 1)]
         self.peers = dict(zip(names, free_addresses(size), strict=True))
@@ -199,12 +199,12 @@ class Cluster:
             self.start(name)
 
     def start(self, name: str, level: int = LEVEL_MIN) -> Node:
-        self.nodes[name] = Node(self.folder, name, self.peers, level=level, **self.bounds)
+        self.nodes[name] = Node(self.directory, name, self.peers, level=level, **self.bounds)
         return self.nodes[name]
 
     def join(self, name: str, level: int = LEVEL_MIN) -> Node:
         peers = {name: free_addresses(1)[0]}
-        self.nodes[name] = Node(self.folder, name, peers, join=True, level=level, **self.bounds)
+        self.nodes[name] = Node(self.directory, name, peers, join=True, level=level, **self.bounds)
         return self.nodes[name]
 
     def kill(self, name: str) -> None:

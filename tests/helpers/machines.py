@@ -48,7 +48,7 @@ class Machines:
     """Simulated hosts that share one working directory."""
 
     def __init__(self, directory, size=3):
-        self.folder = directory
+        self.directory = directory
         # Never started; used only to allocate free ports.
         layout = LocalCluster(directory / "layout", nodes=size)
         self.nodes = [layout.node(number) for number in range(1, size + 1)]
@@ -71,7 +71,7 @@ class Machines:
         snippets = section(heading)[which]
         executed = markdown.run(
             snippets,
-            directory=self.folder,
+            directory=self.directory,
             environment=self.environment,
             replacements=self.replacements,
         )
@@ -81,7 +81,7 @@ class Machines:
         """Run a shell command like a snippet of the guide."""
         snippet = markdown.Snippet("test", 1, "sh", command)
         markdown.run(
-            [snippet], directory=self.folder, environment=self.environment, replacements={}
+            [snippet], directory=self.directory, environment=self.environment, replacements={}
         )
 
     def node(self, number, *, joins=False):
@@ -90,14 +90,14 @@ class Machines:
         peers = [f"n{index}={peer.peer_address}" for index, peer in enumerate(self.nodes[:3], 1)]
         return (
             f"--name {name} --listen {node.client_address} --data data-{name} "
-            f"--certs-dir secure/{name} --peer-listen {node.peer_address} "
+            f"--certs-dir certs/{name} --peer-listen {node.peer_address} "
             + ("--join" if joins else f"--peers {','.join(peers)}")
         )
 
     def write_config(self, number, data, *, joins=False):
         """Write a host's /etc/statehouse.toml."""
         node = self.nodes[number - 1]
-        self.replacements["/var/lib/statehouse/data"] = str(self.folder / data)
+        self.replacements["/var/lib/statehouse/data"] = str(self.directory / data)
         text = SETTINGS.format(name=f"n{number}", listen=node.client_address, data=data)
         if joins:
             text += f'join = true\npeer_listen = "{node.peer_address}"'
@@ -106,11 +106,11 @@ class Machines:
                 f'n{index} = "{peer.peer_address}"' for index, peer in enumerate(self.nodes, 1)
             ]
             text += "\n".join(["[peers]", *peers])
-        (self.folder / "statehouse.toml").write_text(text)
+        (self.directory / "statehouse.toml").write_text(text)
 
     def pids(self):
         """Return the processes that are still running, in start order."""
-        started = [int(pid) for pid in (self.folder / "pids").read_text().split()]
+        started = [int(pid) for pid in (self.directory / "pids").read_text().split()]
         return [pid for pid in started if self._runs(pid)]
 
     def kill(self, *pids):
@@ -125,7 +125,7 @@ class Machines:
         """
         for directory in Path(f"/proc/{pid}/task").glob("*/cwd"):
             with suppress(FileNotFoundError, ProcessLookupError):
-                if directory.readlink() == self.folder:
+                if directory.readlink() == self.directory:
                     return True
         return False
 

@@ -24,14 +24,14 @@ class SecureCluster:
     """A context manager that starts the nodes and kills them on exit."""
 
     def __init__(self, directory, *, nodes=3, clients="tokens", flags=()):
-        self.folder = directory
+        self.directory = directory
         self._clients = clients
         self._flags = flags
         self._layout = LocalCluster(directory / "nodes", nodes=nodes)
         self.nodes = [self._layout.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
         now = datetime.now(UTC)
-        self.ca = CertificateAuthority.create(directory / "secure", hosts, 1, now, 90)
+        self.ca = CertificateAuthority.create(directory / "certs", hosts, 1, now, 90)
 
     def __enter__(self):
         for node in self.nodes:
@@ -43,13 +43,13 @@ class SecureCluster:
     def __exit__(self, *_):
         for node in self.nodes:
             node.signal(signal.SIGKILL)
-            assert node.ends(20)
+            assert node.wait_for_exit(20)
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
         secure = [
             "--certs-dir",
-            str(self.folder / "secure" / node.name),
+            str(self.directory / "certs" / node.name),
             "--client-auth",
             self._clients,
         ]
@@ -69,7 +69,7 @@ class SecureCluster:
     @contextmanager
     def restored(self, backup):
         """Yield a new single-node cluster restored from the backup, with the same users."""
-        node = LocalCluster(self.folder / "restored", nodes=1).node(1)
+        node = LocalCluster(self.directory / "restored", nodes=1).node(1)
         flags = ["--listen", node.client_address, "--peer-listen", node.peer_address]
         flags += ["--name", node.name, "--data", str(node.data)]
         restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *flags]
@@ -81,12 +81,12 @@ class SecureCluster:
             yield node
         finally:
             node.signal(signal.SIGKILL)
-            assert node.ends(20)
+            assert node.wait_for_exit(20)
 
     def client(self, user="admin", **options):
         """A client with the credentials of that user."""
         url = [node.client_address for node in self.nodes]
-        return Statehouse(url, credentials=self.folder / f"secure/{user}.toml", **options)
+        return Statehouse(url, credentials=self.directory / f"certs/{user}.toml", **options)
 
     def call(self, *arguments, **fields):
         """Like `call_once`, but retry, as the SDK does, while the node cannot authenticate yet."""
@@ -115,7 +115,7 @@ class SecureCluster:
 
     def credentials(self, user="admin"):
         """Return the contents of a user's credentials file."""
-        return tomllib.loads((self.folder / f"secure/{user}.toml").read_text())
+        return tomllib.loads((self.directory / f"certs/{user}.toml").read_text())
 
     def create_user(self, name, *grants, roles=()):
         """Create a user with these permissions and write its credentials file; return the token."""
@@ -125,7 +125,7 @@ class SecureCluster:
                 roles = [*roles, f"of-{name}"]
             admin.auth.set_user(name, roles)
             token = admin.auth.create_token(name)
-            (self.folder / f"secure/{name}.toml").write_text(admin.auth.export_credentials(token))
+            (self.directory / f"certs/{name}.toml").write_text(admin.auth.export_credentials(token))
             self.wait_for(admin, admin.head().commit_ts)
         return token
 

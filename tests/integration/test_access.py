@@ -337,7 +337,7 @@ def test_tokens_never_appear_in_node_files_or_logs(secure):
         assert denied(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
     secrets = [secure.credentials(user)["token"].encode() for user in ("admin", "clerk")]
     for node in secure.nodes:
-        written = [file for file in node.folder.rglob("*") if file.is_file()]
+        written = [file for file in node.directory.rglob("*") if file.is_file()]
         assert node.log in written
         for file in written:
             # The running node may delete files concurrently.
@@ -349,7 +349,7 @@ def test_tokens_never_appear_in_node_files_or_logs(secure):
 
 def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
+    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / "certs/admin.toml"))
     monkeypatch.setenv("STATEHOUSE_URL", ",".join(node.client_address for node in secure.nodes))
 
     def statehousectl(*arguments, code=0):
@@ -385,7 +385,7 @@ def test_token_rotation_causes_no_downtime(secure, monkeypatch):
         events = deputy.watch("deputy", after=first - 1)
         assert next(events).commit_ts == first
         renewed = admin.auth.export_credentials(admin.auth.create_token("deputy"))
-        (secure.folder / "secure/deputy.toml").write_text(renewed)
+        (secure.directory / "certs/deputy.toml").write_text(renewed)
         secure.wait_for(admin, admin.auth.revoke_token(old.split("_")[1]))
         second = deputy.put("deputy", "k", 2)
         assert next(events).commit_ts == second
@@ -421,7 +421,7 @@ def test_clients_reconnecting_simultaneously_after_an_election_are_served(secure
 
 
 def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monkeypatch):
-    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
+    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / "certs/admin.toml"))
     node, *others = secure.nodes
     bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
 
@@ -430,7 +430,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
         response = secure.call(node, STATE_SERVICE, "Get", bearer, **fields)
         return response.code() if isinstance(response, grpc.RpcError) else None
 
-    url, credentials = node.client_address, secure.folder / "secure/admin.toml"
+    url, credentials = node.client_address, secure.directory / "certs/admin.toml"
     with (
         Statehouse(url, credentials=credentials) as admin,
         Statehouse(url, credentials=credentials, timeout=2) as impatient,
@@ -462,7 +462,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
 def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     secure, tmp_path, monkeypatch, capsys
 ):
-    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.folder / "secure/admin.toml"))
+    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / "certs/admin.toml"))
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as leaver:
         since = next(
@@ -475,7 +475,7 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
             leaver.get("bob", "secret")
     with secure.restored(tmp_path / "old") as node:
         url = node.client_address
-        with Statehouse(url, credentials=secure.folder / "secure/leaver.toml") as leaver:
+        with Statehouse(url, credentials=secure.directory / "certs/leaver.toml") as leaver:
             assert leaver.get("bob", "secret") is not None
         capsys.readouterr()
         assert run(["--url", url, "access", "show"]) == 0
@@ -510,7 +510,7 @@ def test_console_shows_only_what_the_user_may_read(secure):
         ours = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
         admin.put("bob", "secret", 2, run_id="monday", reason="hushed up")
         theirs = admin.put("bob", "secret", 3, run_id="moonlight")
-    credentials = str(secure.folder / "secure/clerk.toml")
+    credentials = str(secure.directory / "certs/clerk.toml")
     url = secure.nodes[0].client_address
     with running_console(url, credentials=credentials) as address:
         browser = Browser(address)

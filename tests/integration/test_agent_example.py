@@ -21,11 +21,11 @@ class Example:
     """Runs the agent on a small directory."""
 
     def __init__(self, cluster, agent_id, tmp_path):
-        self.folder = tmp_path / "repository"
-        self.folder.mkdir()
-        (self.folder / "one.py").write_text("1\n2\n")
-        (self.folder / "sub").mkdir()
-        (self.folder / "sub" / "two.py").write_text("3\n")
+        self.directory = tmp_path / "repository"
+        self.directory.mkdir()
+        (self.directory / "one.py").write_text("1\n2\n")
+        (self.directory / "sub").mkdir()
+        (self.directory / "sub" / "two.py").write_text("3\n")
         self.reports = tmp_path / "reports"
         self.environment = {
             **os.environ,
@@ -34,7 +34,7 @@ class Example:
         }
 
     def command(self, *arguments):
-        paths = ["--folder", str(self.folder), "--reports", str(self.reports)]
+        paths = ["--directory", str(self.directory), "--reports", str(self.reports)]
         return [sys.executable, str(AGENT), *arguments, *paths]
 
     def run(self, *arguments, stdin=""):

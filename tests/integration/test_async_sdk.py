@@ -253,6 +253,6 @@ def test_retried_cancelled_commits_are_applied_exactly_once(
 
 
 def check(cluster: LocalCluster, writers: Writers) -> None:
-    cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
+    cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
     with Statehouse(cluster.endpoints) as client:
         check_history(client, writers.outcomes)

@@ -58,13 +58,13 @@ def client(cluster):
 @pytest.fixture
 def unharmed(cluster):
     """Check after the test that no node died, the leader is unchanged and writes succeed."""
-    with StallDetector(cluster.folder, [node.pid() for node in cluster.nodes]) as detector:
+    with StallDetector(cluster.directory, [node.pid() for node in cluster.nodes]) as detector:
         pids, leadership = eventually(lambda: _cluster_state(cluster), what="agreement on a leader")
         yield
         pids_after, leadership_after = eventually(
             lambda: _cluster_state(cluster), what="agreement on a leader"
         )
-        eventually(cluster.takes_writes, what="a successful write")
+        eventually(cluster.accepts_writes, what="a successful write")
     assert pids_after == pids
     assert leadership_after == leadership or detector.stalled
 

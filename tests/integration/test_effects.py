@@ -95,7 +95,7 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
         attempt()
     assert client.unknown_effects(agent_id, "r") == [unknown.value.effect]
     assert client.unknown_effects(agent_id, "other") == []
-    assert attempt(unknown=lambda: {"receipt": "found"}) == {"receipt": "found"}
+    assert attempt(on_unknown=lambda: {"receipt": "found"}) == {"receipt": "found"}
     assert attempt() == {"receipt": "found"}
     assert bank.charges == [1]
 
@@ -193,7 +193,7 @@ def test_finished_effect_is_not_repeated_and_new_ones_run(client, agent_id, chan
     client.effect(agent_id, "r", "charge", bank.charge)
     change(client, agent_id, start)
     assert client.unknown_effects(agent_id) == []
-    assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
+    assert client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry") == {"receipt": 1}
     assert client.effect(agent_id, "new", "charge", bank.charge) == {"receipt": 2}
 
 
@@ -216,7 +216,7 @@ def test_interrupted_effect_can_be_resolved(client, agent_id, change):
 def test_outcome_is_recorded_when_the_record_changes_during_the_action(client, agent_id, change):
     start = client.put(agent_id, "plan", 1)
     client.effect(agent_id, "r", "charge", lambda: change(client, agent_id, start) or "first")
-    assert client.effect(agent_id, "r", "charge", lambda: "second", unknown="again") == "first"
+    assert client.effect(agent_id, "r", "charge", lambda: "second", on_unknown="retry") == "first"
 
 
 def test_erasure_during_the_action_is_not_undone(client, agent_id):
@@ -228,7 +228,7 @@ def test_erasure_during_the_action_is_not_undone(client, agent_id):
     assert client.scan_prefix(agent_id, "") == []
 
 
-@pytest.mark.parametrize("unknown", ["again", lambda: None])
+@pytest.mark.parametrize("unknown", ["retry", lambda: None])
 def test_erased_effect_is_never_retried(client, agent_id, unknown):
     bank = Bank()
     client.effect(agent_id, "r", "charge", bank.charge)
@@ -236,9 +236,9 @@ def test_erased_effect_is_never_retried(client, agent_id, unknown):
     erase(client, agent_id, 0)
     for agent in (agent_id, f"{agent_id}-fork"):
         with pytest.raises(EffectUnknownError, match="erased or trimmed") as error:
-            client.effect(agent, "r", "charge", bank.charge, unknown=unknown)
+            client.effect(agent, "r", "charge", bank.charge, on_unknown=unknown)
         assert error.value.effect.state == "lost"
-        assert client.effect(agent, "r", "charge", bank.charge, unknown=lambda: "seen") == "seen"
+        assert client.effect(agent, "r", "charge", bank.charge, on_unknown=lambda: "seen") == "seen"
     assert bank.charges == [1]
 
 
@@ -268,7 +268,7 @@ def test_trimmed_outcome_is_not_repeated(tmp_path):
             assert client.effect("kept", "r", "charge", bank.charge) == "receipt"
             for agent_id in changes:
                 with pytest.raises(EffectUnknownError, match="erased or trimmed") as unknown:
-                    client.effect(agent_id, "r", "charge", bank.charge, unknown="again")
+                    client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry")
                 client.resolve_effect(agent_id, unknown.value.effect, result="seen")
                 assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
                 assert client.effect(agent_id, "new", "charge", lambda: "new") == "new"
@@ -282,14 +282,14 @@ def test_merge_of_an_unfinished_attempt_does_not_reopen_the_effect(client, agent
     interrupt(client, fork)
     client.effect(agent_id, "r", "charge", bank.charge)
     client.merge(fork, agent_id, strategy="source")
-    assert client.effect(agent_id, "r", "charge", bank.charge, unknown="again") == {"receipt": 1}
+    assert client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry") == {"receipt": 1}
 
 
 def test_inherited_attempt_does_not_reopen_the_effect_of_a_reused_name(client, agent_id):
     client.effect(agent_id, "r", "charge", lambda: "first")
     interrupt(client, f"{agent_id}-template")
     reuse_for_fork(client, agent_id, 0)
-    assert client.effect(agent_id, "r", "charge", lambda: "second", unknown="again") == "first"
+    assert client.effect(agent_id, "r", "charge", lambda: "second", on_unknown="retry") == "first"
 
 
 @pytest.mark.parametrize("outcome", [{"result": "the fork's"}, {"error": "declined"}])
@@ -309,14 +309,14 @@ def test_invalid_unknown_does_not_repeat_the_action(client, agent_id, unknown):
     bank = Bank()
     interrupt(client, agent_id)
     with pytest.raises(InvalidRequestError, match="unknown must be"):
-        client.effect(agent_id, "r", "charge", bank.charge, unknown=unknown)
+        client.effect(agent_id, "r", "charge", bank.charge, on_unknown=unknown)
     assert bank.charges == []
 
 
 def test_resolve_effect_does_not_overwrite_an_outcome(client, agent_id):
     interrupt(client, agent_id)
     (effect,) = client.unknown_effects(agent_id)
-    client.effect(agent_id, "r", "charge", lambda: "receipt", unknown="again")
+    client.effect(agent_id, "r", "charge", lambda: "receipt", on_unknown="retry")
     with pytest.raises(EffectUnknownError, match="is now done"):
         client.resolve_effect(agent_id, effect, error="never happened")
 
@@ -338,8 +338,8 @@ def test_attempts_share_the_idempotency_key_and_get_increasing_tokens(client, ag
     with pytest.raises(TimeoutError):
         client.effect(agent_id, "r", "charge", time_out)
     client.fork(agent_id, f"{agent_id}-fork")
-    client.effect(f"{agent_id}-fork", "r", "charge", contexts.append, unknown="again")
-    client.effect(agent_id, "r", "charge", contexts.append, unknown=contexts.append)
+    client.effect(f"{agent_id}-fork", "r", "charge", contexts.append, on_unknown="retry")
+    client.effect(agent_id, "r", "charge", contexts.append, on_unknown=contexts.append)
     assert len({context.idempotency_key for context in contexts}) == 1
     assert contexts[0].token < contexts[1].token < contexts[2].token == contexts[3].token
     client.effect(agent_id, "r", "charge", contexts.append, key="other")
@@ -355,7 +355,7 @@ def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, a
 
     def pause_and_send(context):
         client.revoke_lease(agent_id, "effects/r/send")
-        client.effect(agent_id, "r", "send", send, unknown=lambda: None)
+        client.effect(agent_id, "r", "send", send, on_unknown=lambda: None)
         return send(context)
 
     with pytest.raises(EffectUnknownError, match="taken over"):
@@ -371,7 +371,7 @@ def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
         client.revoke_lease(agent_id, "effects/r/charge")
 
     with pytest.raises(LeaseLostError):
-        client.effect(agent_id, "r", "charge", bank.charge, unknown=pause)
+        client.effect(agent_id, "r", "charge", bank.charge, on_unknown=pause)
     assert bank.charges == []
 
 
@@ -392,7 +392,7 @@ def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monke
     with client.claim(agent_id) as claim, ThreadPoolExecutor() as pool:
         first = pool.submit(claim.effect, "r", "charge", slow_charge)
         assert has_begun.wait(30)
-        assert claim.effect("r", "charge", bank.charge, unknown=is_decided.set) == first.result()
+        assert claim.effect("r", "charge", bank.charge, on_unknown=is_decided.set) == first.result()
     assert bank.charges == [1]
 
 
@@ -439,7 +439,7 @@ with Statehouse() as client:
     for order in range(3):
         client.effect(
             agent, "r", "charge", lambda: charge(order), key=str(order),
-            unknown=lambda: find(order),
+            on_unknown=lambda: find(order),
         )
         maybe_crash(f"recorded {order}")
 """

@@ -99,10 +99,10 @@ def test_merge_does_not_copy_a_concurrently_erased_value(timeout):
 def files_with(cluster, secret):
     """Return the files of all nodes that contain these bytes."""
     paths = []
-    for path in cluster.folder.rglob("*"):
+    for path in cluster.directory.rglob("*"):
         try:
             if path.is_file() and secret in path.read_bytes():
-                paths.append(str(path.relative_to(cluster.folder)))
+                paths.append(str(path.relative_to(cluster.directory)))
         except FileNotFoundError:
             continue
     return paths

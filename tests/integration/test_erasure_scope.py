@@ -143,7 +143,7 @@ def test_watcher_receives_the_erasure_of_a_value_it_has_seen(client, agent, pref
         tx.write("fork", "memory/end", 1)
     event = next(event for event in watch if event.commit_ts > forked)
     assert event.commit_ts == erased
-    assert event.operations[0].mark.covers("memory/phone", written)
+    assert event.operations[0].system_change.covers("memory/phone", written)
 
 
 def test_cache_built_from_replay_stays_consistent(client):

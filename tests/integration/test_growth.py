@@ -56,10 +56,10 @@ def test_idle_node_memory_is_bounded(large_cluster):
 @pytest.mark.serial
 def test_snapshot_catch_up_causes_no_election_and_replay_does_not_starve_commits(large_cluster):
     with clusters.running(large_cluster):
-        with StallDetector(large_cluster.folder) as detector:
+        with StallDetector(large_cluster.directory) as detector:
             joins = [clusters.join(large_cluster, number) for number in (2, 3)]
         replay, _ = retry_after_stall(
-            large_cluster.folder,
+            large_cluster.directory,
             lambda: interference.measure(large_cluster, callers=16, seconds=1.5, rounds=1),
             CalledProcessError,
         )

@@ -195,7 +195,7 @@ def test_history_records_claims_and_expirations(client):
     (expired,) = [event for event in events if event.txn_id == "expired"]
     assert expired.operations[0].deleted
     taken, _, ended = [str(event) for event in events if event is not expired]
-    assert ["claim taken by owner" in taken, "claim ended" in ended] == [True, True]
+    assert ["claim acquired by owner" in taken, "claim ended" in ended] == [True, True]
     assert [version.exists for version in client.history("a", "k")] == [True, False]
     assert client.explain("a", "k").root.txn_id == "expired"
     assert [*client.verify()][-1].ok

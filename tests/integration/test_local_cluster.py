@@ -76,7 +76,7 @@ def test_cluster_lifecycle_from_the_command_line(tmp_path):
 
 def test_start_succeeds_even_if_a_node_is_busy_afterwards(tmp_path, capsys):
     busy = SimpleNamespace(
-        start=lambda: None, reports=list, takes_writes=lambda: False, endpoints="one"
+        start=lambda: None, reports=list, accepts_writes=lambda: False, endpoints="one"
     )
     run = runpy.run_path(str(SCRIPT))["_run"]
     run.__globals__["LocalCluster"] = lambda *_, **__: busy
@@ -145,7 +145,7 @@ def test_process_counts_as_running_immediately_after_start(tmp_path):
     # Regression: about 1% were reported dead while the kernel was still loading the executable.
     for _ in range(500):
         process = Process.start(["/bin/sleep", "60"], tmp_path / "log")
-        ran = process.runs("60")
+        ran = process.is_running("60")
         os.kill(process.pid, signal.SIGKILL)
         os.waitpid(process.pid, 0)
         assert ran
@@ -162,14 +162,14 @@ def test_process_that_exits_during_inspection_leaves_no_zombie(tmp_path, monkeyp
         eventually(lambda: started_ticks(pid) is None)
 
     monkeypatch.setattr(processes, "_started_ticks", kill_then_read)
-    assert not process.runs("60")
+    assert not process.is_running("60")
     assert not Path(f"/proc/{process.pid}").exists()
 
 
 def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
     cluster = LocalCluster(tmp_path / "c", nodes=1, base_port=21000)
     node = cluster.node(1)
-    node.folder.mkdir(parents=True)
+    node.directory.mkdir(parents=True)
     command = [sys.executable, "-c", "print(flush=True); input()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as unrelated:
         # Until exec completes, only the start time distinguishes it from a node.
@@ -189,7 +189,7 @@ def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
 
 def test_a_recorded_pid_that_is_gone_is_not_running(tmp_path):
     cluster = LocalCluster(tmp_path / "c", nodes=1, base_port=21000)
-    cluster.node(1).folder.mkdir(parents=True)
+    cluster.node(1).directory.mkdir(parents=True)
     cluster.node(1).record.write_text(json.dumps({"pid": 2**22 + 1, "started_ticks": None}))
     assert cluster.node(1).pid() is None
 
@@ -229,7 +229,7 @@ def test_environment_settings_do_not_reach_the_nodes(fresh_cluster, monkeypatch)
 
 def test_temporary_cluster_survives_a_kill_and_cleans_up():
     with LocalCluster() as cluster, cluster.client() as client:
-        directory, pids = cluster.folder, [node.pid() for node in cluster.nodes]
+        directory, pids = cluster.directory, [node.pid() for node in cluster.nodes]
         client.transact(lambda tx: tx.write("a", "k", 1))
         eventually(
             lambda: all(
@@ -249,7 +249,7 @@ def test_temporary_cluster_exits_when_its_parent_is_killed(tmp_path):
     script = (
         "from statehouse.testing import LocalCluster\n"
         "with LocalCluster(nodes=1) as cluster:\n"
-        "    print(cluster.folder, flush=True)\n"
+        "    print(cluster.directory, flush=True)\n"
         "    input()"
     )
     with subprocess.Popen(

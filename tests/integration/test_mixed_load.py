@@ -17,7 +17,7 @@ def test_concurrent_readers_writers_and_watchers_all_make_progress(fresh_cluster
     fill(cluster.endpoints, long=False)
     loads = [Load("get"), Load("commit", 4), Load("list", 60), Load("blame"), Load("watch", 200)]
     (gets, commits, lists, _, messages), _ = retry_after_stall(
-        cluster.folder,
+        cluster.directory,
         lambda: run_concurrently(cluster.endpoints, *loads, measure_s=6),
         BenchmarkError,
     )

@@ -80,7 +80,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         name = admin.cluster.status().leader_name
         leader = next(node for node in secure.nodes if node.name == name)
         compromised = next(node for node in secure.nodes if node.name != name)
-        file = secure.folder / "secure" / compromised.name / "node.crt"
+        file = secure.directory / "certs" / compromised.name / "node.crt"
         admin.auth.revoke_certificate(_x509.serial(file.read_bytes()))
         eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
@@ -125,11 +125,11 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
         admin.auth.set_user("admin", ["admin"])
         admin.auth.set_user("carl", ["writer"])
         secure.ca.issue_user("carl")
-        shutil.copy(secure.folder / "secure/carl.toml", secure.folder / "secure/thief.toml")
+        shutil.copy(secure.directory / "certs/carl.toml", secure.directory / "certs/thief.toml")
         with secure.client("thief") as thief:
             thief.put("scout", "stolen", 1)
             later = datetime.now(UTC) + timedelta(seconds=1)
-            CertificateAuthority(secure.folder / "secure", later, 90).issue_user("carl")
+            CertificateAuthority(secure.directory / "certs", later, 90).issue_user("carl")
             certificate = secure.credentials("carl")["certificate"].encode()
             admin.auth.revoke_certificates_before(*_x509.leaf_owner_and_not_before(certificate))
             with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):

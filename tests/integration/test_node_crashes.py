@@ -61,7 +61,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
                 threading.Event().wait(max(0.0, next_kill_at - time.monotonic()))
         finally:
             writers.stop()
-        cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
+        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
         check_history(client, writers.outcomes)
         print(f"{kills} kills, {writers.acknowledged_count} acknowledged writes")
         assert kills >= KILLS_MIN

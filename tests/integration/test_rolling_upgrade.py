@@ -104,7 +104,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         cluster.stop_node(1)
         cluster.spawn(1)
         node = cluster.node(1)
-        assert node.ends(60), "the old release must refuse to run at the new level"
+        assert node.wait_for_exit(60), "the old release must refuse to run at the new level"
         assert f"the cluster has feature level {LEVEL}, but" in node.last_log_lines()
 
 

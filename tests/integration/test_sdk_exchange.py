@@ -133,7 +133,7 @@ def test_leader_failure_mid_stream_loses_and_duplicates_nothing(
             )
         finally:
             writers.stop()
-        cluster.wait(lambda reports: all(report.serving for report in reports), timeout_s=60)
+        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
         check_history(client, writers.outcomes)
 
 

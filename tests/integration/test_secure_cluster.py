@@ -40,7 +40,7 @@ def machines(tmp_path_factory):
         hosts.replacements[f"10.0.0.{number}"] = "127.0.0.1"
     hosts.run_section(PAGE, slice(0, 1))
     # The guide exports this variable, but each snippet runs in a new shell.
-    hosts.environment["STATEHOUSE_CREDENTIALS"] = "secure/admin.toml"
+    hosts.environment["STATEHOUSE_CREDENTIALS"] = "certs/admin.toml"
     hosts.run("statehousectl cert user ada")
     # Start them concurrently, because each waits for the others.
     starts = [f"statehoused {hosts.node(number)} &" for number in (1, 2, 3)]
@@ -53,7 +53,7 @@ def machines(tmp_path_factory):
 
 def client(machines, user="ada", kind=Statehouse):
     url = [node.client_address for node in machines.nodes[:3]]
-    return kind(url, timeout=60, credentials=machines.folder / f"secure/{user}.toml")
+    return kind(url, timeout=60, credentials=machines.directory / f"certs/{user}.toml")
 
 
 class BackgroundWriters:
@@ -135,7 +135,7 @@ def test_new_member_joins_over_tls_and_is_rejected_after_removal(machines):
         assert status.name == "n4"
         members.remove(admin, "n4")
     hello = Hello("raft", "n4", status.node_uuid, status.cluster_id, "", "")
-    node_certificates = NodeCertificates(machines.folder / "secure/n4", "n4", [], print, print)
+    node_certificates = NodeCertificates(machines.directory / "certs/n4", "n4", [], print, print)
     stream, reply = open_stream(machines.nodes[0].peer_address, hello, 30, node_certificates)
     stream.close()
     assert (reply.code, reply.ok) == ("removed", False)
@@ -177,7 +177,7 @@ CALLERS = {
 
 def cluster_ca(machines, directory):
     """Return a test CA that signs with the cluster's CA key."""
-    secure = machines.folder / "secure"
+    secure = machines.directory / "certs"
     return Authority(
         directory, KeyPair((secure / "ca.crt").read_bytes(), (secure / "ca.key").read_bytes())
     )
@@ -206,7 +206,7 @@ def test_client_port_accepts_only_valid_user_certificates(machines, tmp_path, ca
 @contextmanager
 def stable_leader(machines, admin):
     """Assert that no election happens inside the block, unless a node stalled."""
-    with StallDetector(machines.folder, machines.pids()) as detector:
+    with StallDetector(machines.directory, machines.pids()) as detector:
         term = admin.cluster.status().term
         yield
         after = admin.cluster.status().term
@@ -234,7 +234,7 @@ def test_plaintext_client_connects_through_the_proxy(machines):
         "statehousectl proxy --socket v1.sock >/dev/null 2>&1 &\n"
         "echo $! >>pids; until test -S v1.sock; do sleep 0.05; done"
     )
-    with grpc.insecure_channel(f"unix:{machines.folder}/v1.sock") as channel:
+    with grpc.insecure_channel(f"unix:{machines.directory}/v1.sock") as channel:
 
         def call(name, **fields):
             method = methods(V1_SERVICE)[name]
@@ -278,7 +278,7 @@ def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path
 
 
 def test_private_keys_never_appear_in_logs_or_command_lines(machines):
-    files = [*machines.folder.glob("secure/**/*.key"), *machines.folder.glob("secure/*.toml")]
+    files = [*machines.directory.glob("certs/**/*.key"), *machines.directory.glob("certs/*.toml")]
     parts = [file.read_text().rpartition("PRIVATE KEY-----\n")[0] for file in files]
     keys = {part.rpartition("PRIVATE KEY-----\n")[2].splitlines()[0] for part in parts}
     texts = [path.read_text() for path in Path(machines.environment["TMPDIR"]).iterdir()]
@@ -289,8 +289,8 @@ def test_private_keys_never_appear_in_logs_or_command_lines(machines):
 
 
 def test_node_reports_problems_with_its_certificate_directory(machines):
-    wrong = machines.folder / "wrong"
-    shutil.copytree(machines.folder / "secure/n1", wrong)
+    wrong = machines.directory / "wrong"
+    shutil.copytree(machines.directory / "certs/n1", wrong)
     node = machines.nodes[1]
     flags = f"--name n2 --listen {node.client_address} --data wrong-data --certs-dir wrong"
     machines.run(f"! command statehoused {flags} 2>errors; grep -q 'this node is n2: copy' errors")

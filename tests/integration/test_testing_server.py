@@ -55,7 +55,7 @@ def test_servers_are_isolated_and_clean_up(temporary):
         assert client.get("agent", "key") == "value"
         assert other_client.list_agents() == []
         assert len(list(temporary.iterdir())) == 2
-    assert not processes.listens(first.url)
+    assert not processes.is_listening(first.url)
     assert list(temporary.iterdir()) == []
 
 
@@ -65,7 +65,7 @@ def test_server_exits_when_its_parent_is_killed(temporary):
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as parent:
         url, pid = parent.stdout.readline().split()
-        assert processes.listens(url)
+        assert processes.is_listening(url)
         parent.send_signal(signal.SIGKILL)
     eventually(lambda: list(temporary.iterdir()) == [], what="the data is removed")
     eventually(lambda: has_exited(pid), what="the node exits")

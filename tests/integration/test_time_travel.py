@@ -84,10 +84,10 @@ class TestAsOf:
         with pytest.raises(LabelNotFoundError, match="b"):
             client.delete_label(agent_id, "b")
         marks = [
-            operation.mark
+            operation.system_change
             for event in client.replay(agent_id)
             for operation in event.operations
-            if operation.mark
+            if operation.system_change
         ]
         assert [(mark.name, bool(mark.commit_ts)) for mark in marks] == [
             ("b", True),
@@ -199,7 +199,7 @@ class TestProvenance:
         assert not explanation.truncated
         tree = "\n".join(explanation.tree())
         assert "planner" in tree
-        assert "(not there)" in tree
+        assert "(absent)" in tree
 
     def test_limit_truncates_the_most_distant_commits(self, client, agent_id):
         cause: tuple[int, ...] = ()

@@ -38,7 +38,7 @@ def texts_of(versions):
 def operation_of(operation):
     """Converts an operation of a replayed event to the oracle's form."""
     names = {"namespace": operation.namespace, "agent": operation.agent_id}
-    match mark := operation.mark:
+    match mark := operation.system_change:
         case None if operation.deleted:
             return writing.delete(operation.key, **names)
         case None:

@@ -577,7 +577,7 @@ class Steps:
 
     def effect(self):
         model, agent, name = self.model, self.agent(), self.random.choice(["charge", "mail"])
-        unknown, times_out = self.random.choice([None, "again"]), self.chance(0.25)
+        unknown, times_out = self.random.choice([None, "retry"]), self.chance(0.25)
         client, result, calls = self.client(agent), self.text(), []
         self.log("effect", agent, name, f"{unknown=} {times_out=}", result)
 
@@ -598,7 +598,7 @@ class Steps:
         reachable = list(filter(is_record, model.reachable(agent)))
         is_lost = any(v.erased or identity(v) in model.trimmable for v in reachable)
         try:
-            outcome = client.effect(agent, "run", name, action, unknown=unknown)
+            outcome = client.effect(agent, "run", name, action, on_unknown=unknown)
         except (TimeoutError, sdk.EffectUnknownError) as error:
             outcome = error
         self.adopt()

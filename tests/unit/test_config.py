@@ -52,7 +52,7 @@ def test_non_loopback_http_listen_requires_tls_or_insecure():
         assert loaded({"http_listen": address}).http_listen == address
     with pytest.raises(ConfigError, match=r"http_listen .* is not a loopback address"):
         loaded({"http_listen": "0.0.0.0:9464"})
-    for more in ({"certs_dir": "secure/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
+    for more in ({"certs_dir": "certs/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
         assert loaded({"http_listen": "0.0.0.0:9464", **more}).http_listen == "0.0.0.0:9464"
 
 
@@ -129,7 +129,7 @@ def test_error_names_the_environment_variable():
         ({"peers": "n1=10.0.0.1:50051"}, True),
         ({"listen": "127.0.0.1:50051"}, False),
         ({"listen": "0.0.0.0:50051", "insecure": True}, False),
-        ({"listen": "0.0.0.0:50051", "certs_dir": "secure/n1"}, False),
+        ({"listen": "0.0.0.0:50051", "certs_dir": "certs/n1"}, False),
     ],
 )
 def test_single_node_on_a_non_loopback_address_generates_certificates(flags, secures_itself):

@@ -25,7 +25,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import config
 from statehouse._async.auth import AsyncAuth
 from statehouse._async.cluster import AsyncCluster
-from statehouse._async.effects import STATE_METADATA, Action, EffectStore, Unknown
+from statehouse._async.effects import STATE_METADATA, Action, EffectStore, OnUnknown
 from statehouse._async.leases import AsyncLease
 from statehouse._async.subscription import AsyncSubscription
 from statehouse._async.transaction import AsyncTransaction
@@ -307,15 +307,15 @@ class AsyncStatehouse:
         if at is None and version is None and not (stale or verified) and preview_bytes is None:
             # Fast path: the most common read builds no protobuf message.
             namespace = self.namespace if namespace is None else namespace
-            address = commits.place(namespace, agent_id, key)
-            return await self._session.run(reads.get_place, address, key, None)
+            address = commits.key_address(namespace, agent_id, key)
+            return await self._session.run(reads.get_by_address, address, key, None)
         fields: dict[str, Any] = {"agent_id": agent_id, "key": key, "at": at, "version": version}
         fields |= {"preview_bytes": preview_bytes, "verified": verified}
         request = self._request(state.GetRequest, namespace, stale=stale, **fields)
         if version == 0:
             return StateResult(None, 0, 0, False, key)
         return await self._session.run(
-            reads.get_place, request.SerializeToString(), key, None, stale, bool(verified)
+            reads.get_by_address, request.SerializeToString(), key, None, stale, bool(verified)
         )
 
     async def get_state_at_version(
@@ -1061,7 +1061,7 @@ class AsyncStatehouse:
         async for event in self.replay(
             agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
         ):
-            versions = {op.key: op.version for op in event.operations if op.mark is None}
+            versions = {op.key: op.version for op in event.operations if op.system_change is None}
             causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
         if not versions:
             raise InvalidRequestError(
@@ -2073,7 +2073,7 @@ class AsyncStatehouse:
         *,
         key: str = "",
         arguments: Any = None,
-        unknown: Unknown = None,
+        on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
         namespace: str | None = None,
@@ -2091,8 +2091,8 @@ class AsyncStatehouse:
                 `EffectContext`.
             key: Distinguishes effects with the same name.
             arguments: A JSON value that is recorded, and must be the same at every attempt.
-            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
@@ -2106,7 +2106,7 @@ class AsyncStatehouse:
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
 
@@ -2124,7 +2124,9 @@ class AsyncStatehouse:
             ```
         """
         store = self._effects(agent_id, namespace)
-        return await store.run(Effect(run_id, name, key, arguments), action, unknown, failures, ttl)
+        return await store.run(
+            Effect(run_id, name, key, arguments), action, on_unknown, failures, ttl
+        )
 
     async def unknown_effects(
         self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
@@ -2145,18 +2147,20 @@ class AsyncStatehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).place
+        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
         states: dict[str, str] = {}
         async for event in self.replay(
             agent_id, namespace=namespace, prefix=prefix, preview_bytes=0
         ):
-            keys = [operation.key for operation in event.operations if operation.mark is None]
+            keys = [
+                operation.key for operation in event.operations if operation.system_change is None
+            ]
             effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
         held = {lease.name for lease in await self.list_leases(agent_id, namespace=namespace)}
         store = self._effects(agent_id, namespace)
         candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
-        effects = [(await store.find(Effect.named(key)))[0] for key in candidates]
+        effects = [(await store.find(Effect.from_record_key(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
     async def resolve_effect(
@@ -2314,7 +2318,7 @@ class AsyncStatehouse:
         self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
     ) -> int:
         tx = self._transaction(namespace, metadata)
-        tx._mark("", rule)
+        tx._buffer_system_change("", rule)
         return await self._session.run(committed, tx, "the retention rule", "it is safe to retry")
 
     async def remove_agent(
@@ -2616,7 +2620,7 @@ class AsyncClaim(AsyncLease):
         *,
         key: str = "",
         arguments: Any = None,
-        unknown: Unknown = None,
+        on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
     ) -> Any:
         """Run `AsyncStatehouse.effect` under the claim.
@@ -2628,8 +2632,8 @@ class AsyncClaim(AsyncLease):
                 `EffectContext`.
             key: Distinguishes effects with the same name.
             arguments: A JSON value that is recorded, and must be the same at every attempt.
-            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
@@ -2640,14 +2644,14 @@ class AsyncClaim(AsyncLease):
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
             StaleOwnerError: The claim is not held.
         """
         effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return await store.run(effect, action, unknown, failures, ttl)
+        return await store.run(effect, action, on_unknown, failures, ttl)
 
     async def resolve_effect(
         self, effect: Effect, *, result: Any = None, error: str = ""

@@ -35,7 +35,7 @@ from statehouse.models.leases import HeldLease
 from statehouse.models.state import StateResult
 
 Action = Callable[[], Any] | Callable[[EffectContext], Any]
-Unknown = Literal["again"] | Action | None
+OnUnknown = Literal["retry"] | Action | None
 
 STATE_METADATA: Final = "effect.state"
 """A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
@@ -60,14 +60,14 @@ class EffectStore:
         self,
         effect: Effect,
         action: Action,
-        unknown: Unknown,
+        on_unknown: OnUnknown,
         failures: tuple[type[Exception], ...],
         ttl: float | timedelta,
     ) -> Any:
         """Run the action unless the effect has an outcome, and return its result."""
-        if not (unknown is None or unknown == "again" or callable(unknown)):
+        if not (on_unknown is None or on_unknown == "retry" or callable(on_unknown)):
             raise InvalidRequestError(
-                f'unknown must be None, "again" or a function, got {unknown!r}'
+                f'on_unknown must be None, "retry" or a function, got {on_unknown!r}'
             )
         effect = effect.in_agent(self._namespace, self._agent_id)
         record = await self._read(effect)
@@ -75,11 +75,11 @@ class EffectStore:
         if recorded is not None and recorded.has_ended:
             _check_arguments(recorded, effect)
             return _outcome_of(recorded)
-        lease = AsyncLease(self._session, self._namespace, self._agent_id, effect.place, ttl)
+        lease = AsyncLease(self._session, self._namespace, self._agent_id, effect.record_key, ttl)
         await lease.acquire()
         try:
             with self._session.keep_alive(leases.renew, lease, *self._claims):
-                return await self._attempt(effect, action, unknown, failures, lease)
+                return await self._attempt(effect, action, on_unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
                 await lease.release()
@@ -101,8 +101,8 @@ class EffectStore:
         return await self._reconstruct(effect, record), record.served_at
 
     async def _read(self, effect: Effect) -> StateResult:
-        address = commits.place(self._namespace, self._agent_id, effect.place)
-        return await self._session.run(reads.get_place, address, effect.place, None)
+        address = commits.key_address(self._namespace, self._agent_id, effect.record_key)
+        return await self._session.run(reads.get_by_address, address, effect.record_key, None)
 
     async def _reconstruct(self, effect: Effect, record: StateResult) -> Effect | None:
         if not record.commit_ts:
@@ -126,7 +126,7 @@ class EffectStore:
             wire.VersionsRequest,
             namespace=self._namespace,
             agent_id=self._agent_id,
-            key=effect.place,
+            key=effect.record_key,
             newest_first=True,
             **requests.span(None, end_ts, None),
         )
@@ -160,7 +160,7 @@ class EffectStore:
         self,
         effect: Effect,
         action: Action,
-        unknown: Unknown,
+        on_unknown: OnUnknown,
         failures: tuple[type[Exception], ...],
         lease: HeldLease,
     ) -> Any:
@@ -173,10 +173,13 @@ class EffectStore:
             key = recorded.idempotency_key or effect.idempotency_key
             effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
             context = EffectContext(key, lease.token)
-            if callable(unknown) and (found := await self._call(unknown, context)) is not None:
+            if (
+                callable(on_unknown)
+                and (found := await self._call(on_unknown, context)) is not None
+            ):
                 await self._write(replace(effect, state=DONE, result=found), read_at)
                 return found
-            if unknown is None or recorded.state == LOST:
+            if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         begun = await self._write(effect, read_at, lease)
         context = EffectContext(effect.idempotency_key, lease.token)
@@ -216,7 +219,7 @@ class EffectStore:
         tx = AsyncTransaction(self._session, self._namespace, None, metadata)
         for lease in (*self._claims, *required):
             tx.require(lease)
-        tx.put(self._agent_id, effect.place, effect.to_record(), if_unchanged_since=read_at)
+        tx.put(self._agent_id, effect.record_key, effect.to_record(), if_unchanged_since=read_at)
         try:
             return replace(effect, commit_ts=await tx.commit())
         except ConflictError as error:
@@ -260,7 +263,7 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
         )
     return EffectUnknownError(
         f"{effect} began at commit_ts {effect.commit_ts}, and its outcome is unknown. Find out "
-        "whether it happened and record that with `resolve_effect`, or pass `unknown=`",
+        "whether it happened and record that with `resolve_effect`, or pass `on_unknown=`",
         effect,
     )
 

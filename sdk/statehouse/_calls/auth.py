@@ -28,7 +28,7 @@ async def set_role(session: Session, tx: BaseTransaction, role: RoleChange) -> i
         current = await access(session)
         if not any(other.name == role.name and other.commit_ts for other in current.roles):
             raise errors.NotFoundError(f"role {role.name!r} does not exist")
-    tx._mark("", role)
+    tx._buffer_system_change("", role)
     return await committed(
         session, tx, f"the change of role {role.name!r}", "check auth.describe()"
     )
@@ -51,7 +51,9 @@ async def change_user(
             await session.sleep(_PAUSE_S * session.jitter())
         user = next((user for user in (await access(session)).users if user.name == name), None)
         tx = begin()
-        tx._mark("", change(user), if_version=user.version if user else last_version)
+        tx._buffer_system_change(
+            "", change(user), if_version=user.version if user else last_version
+        )
         try:
             return await committed(
                 session, tx, f"the change of user {name!r}", "check auth.describe()"

@@ -118,13 +118,13 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
 async def remove_member(session: Session, name: str) -> list[Member]:
     """Remove a member and return the remaining ones."""
     request = cluster.RemoveMemberRequest(name=name)
-    return list(decode.as_read((await reads.ask(session, request)).members))
+    return list(decode.as_read((await reads.read_one(session, request)).members))
 
 
 async def transfer_leadership(session: Session, name: str | None) -> Leader:
     """Transfer leadership to the named member, or to the most up-to-date one."""
     request = cluster.TransferLeadershipRequest(name=name or "")
-    response = await reads.ask(session, request)
+    response = await reads.read_one(session, request)
     return Leader(response.leader_name, response.leader_address, response.term)
 
 

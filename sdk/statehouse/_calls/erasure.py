@@ -160,9 +160,9 @@ async def _erase_fork(
 async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
     agent_id, removes = request.agent_id, request.remove and not own.removed
     tx = BaseTransaction(request.namespace, None, request.metadata)
-    tx._mark(agent_id, request.what)
+    tx._buffer_system_change(agent_id, request.what)
     if removes:
-        tx._mark(agent_id, RemovalChange())
+        tx._buffer_system_change(agent_id, RemovalChange())
     advice = "repeat the erasure, which is idempotent"
     try:
         return await committed(session, tx, f"the erasure in agent {agent_id!r}", advice)

@@ -19,7 +19,7 @@ async def fork(
     """Create a new agent from another agent's state."""
     requests.checked_name(new_agent_id, "new_agent_id")
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
-    tx._mark(new_agent_id, ForkChange(agent_id, point.commit_ts))
+    tx._buffer_system_change(new_agent_id, ForkChange(agent_id, point.commit_ts))
     description = f"the fork {new_agent_id!r} of {agent_id!r}"
     forked_at = await committed(session, tx, description, f"check lineage({new_agent_id!r})")
     return ForkPoint(new_agent_id, agent_id, point.commit_ts, forked_at)

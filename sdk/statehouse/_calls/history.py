@@ -32,7 +32,7 @@ Page = TypeVar("Page", RecentAgents, RecentRuns)
 
 async def resolve(session: Session, request: wire.ResolveRequest) -> Head:
     """Resolve a point to its commit."""
-    response = await reads.ask(session, request)
+    response = await reads.read_one(session, request)
     return decode.to_model(Head, response, cluster_id=session.cluster_id)
 
 
@@ -44,7 +44,7 @@ async def head(session: Session, request: wire.ResolveRequest, address: str | No
     if address is not None:
         response = await session.call_node("Resolve", address, request, session.timeout_s)
     else:
-        response = await reads.ask(session, request)
+        response = await reads.read_one(session, request)
     commit_ts = response.hash_of or response.commit_ts
     return decode.to_model(Head, response, commit_ts=commit_ts, cluster_id=session.cluster_id)
 
@@ -131,7 +131,7 @@ async def explain(session: Session, request: wire.ExplainRequest) -> Explanation
 async def cursor(session: Session, namespace: str, name: str) -> wire.Cursor:
     """Fetch a cursor. It has a version even if it does not exist."""
     request = requests.build(wire.GetCursorRequest, namespace=namespace, name=name)
-    response: wire.GetCursorResponse = await reads.ask(session, request)
+    response: wire.GetCursorResponse = await reads.read_one(session, request)
     return response.cursor
 
 

@@ -31,7 +31,7 @@ async def set_label(
 
 async def delete_label(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
     """Delete a label and return the deletion's commit_ts, or raise LabelNotFoundError."""
-    tx._mark(agent_id, LabelChange(requests.checked_own_label(name), 0))
+    tx._buffer_system_change(agent_id, LabelChange(requests.checked_own_label(name), 0))
     try:
         return await committed(
             session, tx, f"the deletion of label {name!r}", "check list_labels()"

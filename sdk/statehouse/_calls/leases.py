@@ -39,7 +39,9 @@ async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
     while True:
         sent_s = time.monotonic()
         tx = BaseTransaction(lease.namespace, None, None)
-        tx._mark(lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6)))
+        tx._buffer_system_change(
+            lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
+        )
         try:
             advice = "wait until it expires"
             commit_ts = await committed(session, tx, f"acquiring {lease}", advice)
@@ -138,7 +140,7 @@ async def release(session: Session, lease: HeldLease) -> None:
     tx = BaseTransaction(lease.namespace, None, None)
     try:
         tx._require(commits.expects_lease(lease))
-        tx._mark(lease.agent_id, LeaseChange(lease.name, "", 0))
+        tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
         await committed(session, tx, f"releasing {lease}", "wait until it expires")
     except _LOST as error:
         lease._set_ended(error)
@@ -157,6 +159,6 @@ async def _release_abandoned(session: Session, lease: HeldLease, tx: BaseTransac
 
 async def revoke(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:
     """Revoke a lease regardless of its holder, and return the commit_ts."""
-    tx._mark(agent_id, LeaseChange(name, "", 0))
+    tx._buffer_system_change(agent_id, LeaseChange(name, "", 0))
     description = f"revoking lease {name!r}" if name else f"revoking the claim on {agent_id!r}"
     return await committed(session, tx, description, "list the leases")

@@ -255,8 +255,8 @@ class _Merging:
                 events = [event async for batch in batches for event in batch]
             if not events:
                 return 0
-            mark = events[-1].operations[0].mark
-            if not (isinstance(mark, ErasureChange) and mark.through):
+            system_change = events[-1].operations[0].system_change
+            if not (isinstance(system_change, ErasureChange) and system_change.through):
                 return int(events[-1].commit_ts)
             end_ts = events[-1].commit_ts - 1  # That commit wrote to an ancestor.
 
@@ -348,7 +348,7 @@ class _Merging:
                 ttl = ttls.get(merged.key)
                 tx.write(request.target, merged.key, merged.value, ttl=ttl, if_unchanged_since=now)
         for label in step.labels:
-            tx._mark(request.target, label, if_version=versions.get(label.name, 0))
+            tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))
         advice = "merge again to resume"
         try:
             self._commit_ts = await committed(self._session, tx, "the merge", advice)

@@ -17,19 +17,19 @@ _VERIFIED: Final = state.GetRequest(verified=common.Verified()).SerializeToStrin
 """Appended to an encoded request. Protobuf merges it with a head that is already set."""
 
 
-async def get_place(
+async def get_by_address(
     session: Session,
-    place: bytes,
+    address: bytes,
     key: str,
     at: int | None,
     stale: bool = False,
     verified: bool = False,
 ) -> StateResult:
-    """Read one key, now or at a commit_ts. `place` is its address from `commits.place`.
+    """Read one key, now or at a commit_ts. `address` comes from `commits.key_address`.
 
     That encoding is a prefix of a GetRequest, so the most frequent read builds no message object.
     """
-    request = place if at is None else place + commits.read_at(at)
+    request = address if at is None else address + commits.read_at(at)
     if verified:
         request += _VERIFIED
     response: state.GetResponse = await session.unary("Get", request, stale=stale)
@@ -44,7 +44,7 @@ async def get_many(session: Session, request: state.GetManyRequest) -> list[Stat
     If the response is too large, the keys are read in halves, at the first half's commit_ts.
     """
     try:
-        response: state.GetManyResponse = await ask(session, request)
+        response: state.GetManyResponse = await read_one(session, request)
     except TooLargeError as error:
         if error.limit_name != "message_bytes_max" or len(request.keys) == 1:
             raise
@@ -59,7 +59,7 @@ async def get_many(session: Session, request: state.GetManyRequest) -> list[Stat
 
 async def get_ttls(session: Session, request: state.GetManyRequest) -> dict[str, timedelta]:
     """Return the TTL with which each key's value was written, for the keys that have one."""
-    response: state.GetManyResponse = await ask(session, request)
+    response: state.GetManyResponse = await read_one(session, request)
     return {
         record.key: timedelta(0, 0, record.ttl_us) for record in response.records if record.ttl_us
     }
@@ -73,14 +73,14 @@ def check_verified(*responses: Any) -> None:
         )
 
 
-async def ask(session: Session, request: Any) -> Any:
+async def read_one(session: Session, request: Any) -> Any:
     """Make the unary call for a request and return its response."""
     return await session.unary(method_of(request), request, stale=is_stale(request))
 
 
 async def model(session: Session, request: Any, kind: type[decode.ModelT]) -> decode.ModelT:
     """Make a unary call and build a model from the response, falling back to the request."""
-    return decode.to_model(kind, await ask(session, request), request)
+    return decode.to_model(kind, await read_one(session, request), request)
 
 
 async def _collect(session: Session, request: Any) -> list[Any]:

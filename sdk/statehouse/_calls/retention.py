@@ -16,13 +16,13 @@ from statehouse.models.retention import RetentionPreview, RetentionRule
 
 async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> int:
     """Remove an agent with all its keys, and return the commit_ts."""
-    tx._mark(agent_id, RemovalChange())
+    tx._buffer_system_change(agent_id, RemovalChange())
     return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
 
 
 async def rules(session: Session, request: wire.ListRulesRequest) -> list[RetentionRule]:
     """Fetch the retention rules of a namespace."""
-    return list(decode.as_read((await reads.ask(session, request)).rules))
+    return list(decode.as_read((await reads.read_one(session, request)).rules))
 
 
 async def preview_rule(session: Session, request: wire.PreviewRuleRequest) -> RetentionPreview:

@@ -130,5 +130,5 @@ async def delete_cursor(session: Session, tx: BaseTransaction, name: str) -> int
         raise errors.NotFoundError(
             f"namespace {tx.namespace!r} has no cursor {name!r}; list its cursors"
         )
-    tx._mark("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
+    tx._buffer_system_change("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
     return await committed(session, tx, f"the deletion of cursor {name!r}", "check list_cursors()")

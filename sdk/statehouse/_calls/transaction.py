@@ -367,7 +367,7 @@ class BaseTransaction:
                 " a time or a label first with as_of(...).commit_ts"
             )
         change = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
-        self._mark(agent_id, change, namespace=namespace)
+        self._buffer_system_change(agent_id, change, namespace=namespace)
 
     def remove_agent(self, agent_id: str) -> None:
         """Buffer the removal of an agent, conditional on this transaction's reads.
@@ -384,7 +384,7 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
-        self._mark(agent_id, RemovalChange())
+        self._buffer_system_change(agent_id, RemovalChange())
 
     def acknowledge(self, subscription: Subscriber, event: ReplayEvent | int) -> None:
         """Acknowledge all events of a subscription up to one, atomically with this commit.
@@ -499,7 +499,9 @@ class BaseTransaction:
     # -- Buffering --------------------------------------------------------------------------------
 
     def _address(self, agent_id: str, key: str, namespace: str | None) -> KeyAddress:
-        return commits.place(self.namespace if namespace is None else namespace, agent_id, key)
+        return commits.key_address(
+            self.namespace if namespace is None else namespace, agent_id, key
+        )
 
     def _request(self, kind: type[Any], namespace: str | None, **fields: Any) -> Any:
         namespace = self.namespace if namespace is None else namespace
@@ -540,7 +542,7 @@ class BaseTransaction:
             return 0
         return requests.checked_us(ttl, "ttl", limits.TTL_US_MIN, limits.TTL_US_MAX)
 
-    def _mark(
+    def _buffer_system_change(
         self,
         agent_id: str,
         change: SystemChange,
@@ -551,14 +553,16 @@ class BaseTransaction:
         """Buffer a system record. Cursors and rules have no agent; auth records no namespace."""
         self._check_operation_limit()
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
-        encoded = requests.mark(change, if_version)
+        encoded = requests.system_change(change, if_version)
         message = self._request(state.Operation, namespace, mark=encoded, **fields)
         if change.kind in ("user", "role", "ban"):
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
 
     def _acknowledge(self, subscription: Subscriber, change: CursorChange) -> None:
-        self._mark("", change, if_version=subscription.version, namespace=subscription.namespace)
+        self._buffer_system_change(
+            "", change, if_version=subscription.version, namespace=subscription.namespace
+        )
         self._acknowledged += ((len(self._operations) - 1, subscription, change),)
 
     def _check_operation_limit(self) -> None:
@@ -597,7 +601,7 @@ class BaseTransaction:
         size = sum(map(len, fields))
         if size > limits.TRANSACTION_BYTES_MAX:
             problem, advice = f"the transaction takes {size} bytes", "split it up"
-            cause = errors.TooLargeError.over(
+            cause = errors.TooLargeError.for_limit(
                 "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, problem, advice
             )
             raise errors.TransactionAbortedError(f"nothing was committed: {cause}", cause)
@@ -644,7 +648,7 @@ class BaseTransaction:
             return self._own_write(address, key)
         if address in self._read:
             return self._read[address]
-        read = partial(reads.get_place, session, address, key, verified=self._verified)
+        read = partial(reads.get_by_address, session, address, key, verified=self._verified)
         result = await read(self._read_at)
         if self._read_at is None:
             self._read_at = result.served_at

@@ -339,7 +339,7 @@ class Auth:
 
     def _commit_revocation(self, change: RevocationChange, metadata: Mapping[str, Any]) -> int:
         tx = self._transaction(metadata)
-        tx._mark("", change)
+        tx._buffer_system_change("", change)
         subject = f"the revocation of {change.serial or change.owner}"
         return self._session.run(committed, tx, subject, "it is safe to retry")
 

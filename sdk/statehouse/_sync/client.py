@@ -42,7 +42,7 @@ from statehouse._session.drivers import BlockingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._sync.auth import Auth
 from statehouse._sync.cluster import Cluster
-from statehouse._sync.effects import STATE_METADATA, Action, EffectStore, Unknown
+from statehouse._sync.effects import STATE_METADATA, Action, EffectStore, OnUnknown
 from statehouse._sync.leases import Lease
 from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
@@ -305,15 +305,15 @@ class Statehouse:
         if at is None and version is None and not (stale or verified) and preview_bytes is None:
             # Fast path: the most common read builds no protobuf message.
             namespace = self.namespace if namespace is None else namespace
-            address = commits.place(namespace, agent_id, key)
-            return self._session.run(reads.get_place, address, key, None)
+            address = commits.key_address(namespace, agent_id, key)
+            return self._session.run(reads.get_by_address, address, key, None)
         fields: dict[str, Any] = {"agent_id": agent_id, "key": key, "at": at, "version": version}
         fields |= {"preview_bytes": preview_bytes, "verified": verified}
         request = self._request(state.GetRequest, namespace, stale=stale, **fields)
         if version == 0:
             return StateResult(None, 0, 0, False, key)
         return self._session.run(
-            reads.get_place, request.SerializeToString(), key, None, stale, bool(verified)
+            reads.get_by_address, request.SerializeToString(), key, None, stale, bool(verified)
         )
 
     def get_state_at_version(
@@ -1059,7 +1059,7 @@ class Statehouse:
         for event in self.replay(
             agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
         ):
-            versions = {op.key: op.version for op in event.operations if op.mark is None}
+            versions = {op.key: op.version for op in event.operations if op.system_change is None}
             causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
         if not versions:
             raise InvalidRequestError(
@@ -2065,7 +2065,7 @@ class Statehouse:
         *,
         key: str = "",
         arguments: Any = None,
-        unknown: Unknown = None,
+        on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
         namespace: str | None = None,
@@ -2083,8 +2083,8 @@ class Statehouse:
                 `EffectContext`.
             key: Distinguishes effects with the same name.
             arguments: A JSON value that is recorded, and must be the same at every attempt.
-            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
@@ -2098,7 +2098,7 @@ class Statehouse:
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
 
@@ -2116,7 +2116,7 @@ class Statehouse:
             ```
         """
         store = self._effects(agent_id, namespace)
-        return store.run(Effect(run_id, name, key, arguments), action, unknown, failures, ttl)
+        return store.run(Effect(run_id, name, key, arguments), action, on_unknown, failures, ttl)
 
     def unknown_effects(
         self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
@@ -2137,16 +2137,18 @@ class Statehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).place
+        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
         states: dict[str, str] = {}
         for event in self.replay(agent_id, namespace=namespace, prefix=prefix, preview_bytes=0):
-            keys = [operation.key for operation in event.operations if operation.mark is None]
+            keys = [
+                operation.key for operation in event.operations if operation.system_change is None
+            ]
             effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
         held = {lease.name for lease in self.list_leases(agent_id, namespace=namespace)}
         store = self._effects(agent_id, namespace)
         candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
-        effects = [(store.find(Effect.named(key)))[0] for key in candidates]
+        effects = [(store.find(Effect.from_record_key(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
     def resolve_effect(
@@ -2304,7 +2306,7 @@ class Statehouse:
         self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
     ) -> int:
         tx = self._transaction(namespace, metadata)
-        tx._mark("", rule)
+        tx._buffer_system_change("", rule)
         return self._session.run(committed, tx, "the retention rule", "it is safe to retry")
 
     def remove_agent(
@@ -2602,7 +2604,7 @@ class Claim(Lease):
         *,
         key: str = "",
         arguments: Any = None,
-        unknown: Unknown = None,
+        on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
     ) -> Any:
         """Run `Statehouse.effect` under the claim.
@@ -2614,8 +2616,8 @@ class Claim(Lease):
                 `EffectContext`.
             key: Distinguishes effects with the same name.
             arguments: A JSON value that is recorded, and must be the same at every attempt.
-            unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "again" runs the action again. A function, called like `action`,
+            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
+                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
@@ -2626,14 +2628,14 @@ class Claim(Lease):
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `unknown` is invalid.
+            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
             StaleOwnerError: The claim is not held.
         """
         effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return store.run(effect, action, unknown, failures, ttl)
+        return store.run(effect, action, on_unknown, failures, ttl)
 
     def resolve_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
         """Record the outcome of an effect that has none, under the claim.

@@ -19,10 +19,10 @@ TXN_ID = _TXN_ID + varint(32)
 """Includes the length, because every transaction id has 32 characters."""
 
 
-def place(namespace: str, agent_id: str, key: str) -> bytes:
+def key_address(namespace: str, agent_id: str, key: str) -> bytes:
     """Encode a key's address, which is the prefix of an operation, a precondition and a get."""
     try:
-        return _place(namespace, agent_id, key)
+        return _key_address(namespace, agent_id, key)
     except TypeError:
         # An unhashable argument is not a string. Validation reports which one it is.
         for what, name in {"namespace": namespace, "agent_id": agent_id, "key": key}.items():
@@ -32,7 +32,7 @@ def place(namespace: str, agent_id: str, key: str) -> bytes:
 
 # Applications reuse the same names, so validate and encode each only once.
 @lru_cache(maxsize=2048)
-def _place(namespace: str, agent_id: str, key: str) -> bytes:
+def _key_address(namespace: str, agent_id: str, key: str) -> bytes:
     return _agent(namespace, agent_id) + field(b"\x1a", checked_name(key, "key").encode())
 
 
@@ -42,37 +42,37 @@ def _agent(namespace: str, agent_id: str) -> bytes:
     return inner + field(b"\x12", checked_name(agent_id, "agent_id").encode())
 
 
-def operation(place: bytes, value: Encoded | None, ttl_us: int = 0, action: int = 0) -> bytes:
+def operation(address: bytes, value: Encoded | None, ttl_us: int = 0, action: int = 0) -> bytes:
     """Encode a write, or a delete if the value is None, as a field of the request."""
     if value is None:
-        return field(OPERATION, place)
+        return field(OPERATION, address)
     if ttl_us:
         # Fields may come in any order.
-        place += b"\x38" + varint(ttl_us)
+        address += b"\x38" + varint(ttl_us)
     if action:
-        place += b"\x30" + varint(action)
+        address += b"\x30" + varint(action)
     data, is_json = value
     size = varint(len(data))
     inner = 1 + len(size) + len(data)
     value_size = varint(inner)
-    length = varint(len(place) + 1 + len(value_size) + inner)
+    length = varint(len(address) + 1 + len(value_size) + inner)
     kind = b"\x0a" if is_json else b"\x12"
-    return b"".join((OPERATION, length, place, b"\x22", value_size, kind, size, data))
+    return b"".join((OPERATION, length, address, b"\x22", value_size, kind, size, data))
 
 
-def expects_version(place: bytes, version: int) -> bytes:
+def expects_version(address: bytes, version: int) -> bytes:
     """Encode the precondition that the key has this version."""
-    return field(_PRECONDITION, place + b"\x20" + varint(version))
+    return field(_PRECONDITION, address + b"\x20" + varint(version))
 
 
-def expects_absent(place: bytes) -> bytes:
+def expects_absent(address: bytes) -> bytes:
     """Encode the precondition that the key has no value."""
-    return field(_PRECONDITION, place + b"\x28\x01")
+    return field(_PRECONDITION, address + b"\x28\x01")
 
 
-def expects_unchanged_since(place: bytes, commit_ts: int) -> bytes:
+def expects_unchanged_since(address: bytes, commit_ts: int) -> bytes:
     """Encode the precondition that no later commit wrote the key."""
-    return field(_PRECONDITION, place + b"\x30" + varint(commit_ts))
+    return field(_PRECONDITION, address + b"\x30" + varint(commit_ts))
 
 
 def earliest_read(commit_ts: int) -> bytes:

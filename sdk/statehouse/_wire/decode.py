@@ -124,7 +124,7 @@ def add_context(
         decoded.reads, decoded.ranges = as_read(event.reads), as_read(event.ranges)
     if with_before:
         for operation, message in zip(decoded.operations, event.operations, strict=True):
-            if operation.mark is None:
+            if operation.system_change is None:
                 operation.before = result_of(message.before, event.commit_ts)
 
 
@@ -138,17 +138,19 @@ def _proof_of(event: state_pb2.Event) -> Proof:
 
 def operation_of(operation: state_pb2.EventOperation) -> Operation:
     """Decode one operation of an event."""
-    value, deleted, mark, erased, trimmed = None, False, None, False, False
+    value, deleted, system_change, erased, trimmed = None, False, None, False, False
     key, agent_id, version = operation.key, operation.agent_id, operation.version
     if operation.HasField("value"):
         value = value_of(operation.value)
     elif operation.HasField("mark"):
-        key, mark = "", mark_of(operation.mark)
+        key, system_change = "", system_change_of(operation.mark)
     else:
         erased, trimmed = operation.erased, operation.trimmed
         deleted = not (erased or trimmed)
     scope, action = (operation.namespace, agent_id), ACTIONS.get(operation.action, "")
-    return Operation(key, value, version, deleted, *scope, mark, None, erased, trimmed, action)
+    return Operation(
+        key, value, version, deleted, *scope, system_change, None, erased, trimmed, action
+    )
 
 
 def to_model(kind: type[ModelT], *messages: Any, **fields: Any) -> ModelT:
@@ -188,7 +190,7 @@ def as_read(value: Any) -> Any:
     return tuple(map(as_read, value))
 
 
-def mark_of(message: state_pb2.Mark) -> SystemChange:
+def system_change_of(message: state_pb2.Mark) -> SystemChange:
     """Decode a system record."""
     kind: Any = message.WhichOneof("mark") or "label"
     renamed = {"position": message.cursor.through} if kind == "cursor" else {}

@@ -50,7 +50,7 @@ def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
     size = len(text.encode())
     if size > NAME_BYTES_MAX:
         found = f"{what} takes {size} bytes"
-        raise TooLargeError.over("name_bytes_max", NAME_BYTES_MAX, size, found, "shorten it")
+        raise TooLargeError.for_limit("name_bytes_max", NAME_BYTES_MAX, size, found, "shorten it")
     return text
 
 
@@ -177,7 +177,7 @@ def _keys(keys: Iterable[str], what: str) -> list[str]:
     count, maximum = len(unique), GET_MANY_KEYS_MAX
     if count > maximum:
         advice = "read them in batches"
-        raise TooLargeError.over("get_many_keys_max", maximum, count, f"{count} keys", advice)
+        raise TooLargeError.for_limit("get_many_keys_max", maximum, count, f"{count} keys", advice)
     return unique
 
 
@@ -304,13 +304,13 @@ def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
     return build(history.VerifyRequest, namespace=namespace, agent_id=agent_id)
 
 
-def mark(mark: SystemChange, if_version: int | None = None) -> state.Mark:
+def system_change(change: SystemChange, if_version: int | None = None) -> state.Mark:
     """Encode a system record. `if_version` requires its current version, where 0 is never set."""
-    fields = mark.to_dict()
-    if isinstance(mark, CursorChange):
+    fields = change.to_dict()
+    if isinstance(change, CursorChange):
         fields["through"] = fields.pop("position")
     message: dict[str, Any] = {
-        mark.kind: _with_wire_names(fields),
+        change.kind: _with_wire_names(fields),
         "if_version_given": if_version is not None,
     }
     return state.Mark(if_version=if_version or 0, **message)

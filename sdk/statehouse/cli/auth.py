@@ -301,7 +301,7 @@ def audit(settings: Settings) -> None:
             format_ts(event.committed_at),
             event.commit_ts,
             event.user or event.metadata.actor,
-            "; ".join(str(operation.mark) for operation in event.operations),
+            "; ".join(str(operation.system_change) for operation in event.operations),
             event.metadata.reason,
         ),
         empty="The audit log is empty.",

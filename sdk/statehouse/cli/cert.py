@@ -32,7 +32,7 @@ directory_option = click.option(
     "--certs-dir",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
-    default=Path("secure"),
+    default=Path("certs"),
     show_default=True,
     help="Directory that holds the CA and the certificates it has issued.",
 )

@@ -105,8 +105,8 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
             raise HistoryFileError(f"line {number} is not a valid event: {error!r}") from None
         for operation in event.operations:
             named.add(operation.agent_id)
-            if isinstance(operation.mark, ForkChange):
-                parents[operation.agent_id] = str(operation.mark.parent_id)
+            if isinstance(operation.system_change, ForkChange):
+                parents[operation.agent_id] = str(operation.system_change.parent_id)
         if leaves_out(event):
             raise HistoryFileError(f"line {number} omits part of commit {event.commit_ts}")
         yield event
@@ -158,7 +158,7 @@ def _event_to_dict(event: ReplayEvent) -> dict[str, Any]:
 def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) -> dict[str, Any]:
     fields = operation.to_dict(scope=True)
     if (
-        operation.mark is None
+        operation.system_change is None
         and not operation.deleted
         and not operation.erased
         and stored != bytes_of(operation.value)
@@ -198,8 +198,8 @@ def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     version = _field(row, "version", int)
     if "mark" in row:
         fields = dict(row["mark"])
-        mark = CHANGE_TYPES[fields.pop("kind")](**fields)
-        return Operation("", None, version, mark=mark, **scope), None
+        system_change = CHANGE_TYPES[fields.pop("kind")](**fields)
+        return Operation("", None, version, system_change=system_change, **scope), None
     key, raw, erased = _field(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
     if row["value"] is not None and (raw is not None or row["deleted"] or erased):
         raise ValueError(f"{key!r} has a value but is also binary, deleted or erased")

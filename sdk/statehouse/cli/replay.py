@@ -275,13 +275,13 @@ def _show_event(settings: Settings, events: _EventRange, event: ReplayEvent) -> 
     output.line(f"commit_ts {event.commit_ts}  {format_ts(event.committed_at)}")
     for name, value in event.metadata.to_dict().items():
         output.line(f"  {name}: {format_value_summary(value)}")
-    keys = list(dict.fromkeys(op.key for op in event.operations if op.mark is None))
+    keys = list(dict.fromkeys(op.key for op in event.operations if op.system_change is None))
     # Read the previous values in one request, to show what each operation changed.
     before = events.client.get_many(events.agent, keys, at=event.commit_ts - 1)
     values = {key: record.value if record.exists else ABSENT for key, record in before.items()}
     for operation in event.operations:
-        if operation.mark is not None:
-            output.line(f"  * {operation.mark}")
+        if operation.system_change is not None:
+            output.line(f"  * {operation.system_change}")
             continue
         for text in _format_change(operation, values[operation.key]):
             output.line(f"  {text}")

@@ -177,5 +177,5 @@ def headline(event: ReplayEvent) -> str:
         return "wrote nothing here"
     first, more = event.operations[0], len(event.operations) - 1
     verb = "deleted" if first.deleted else "wrote"
-    label = str(first.mark) if first.mark else f"{verb} {first.key}"
+    label = str(first.system_change) if first.system_change else f"{verb} {first.key}"
     return f"{label} and {more} more" if more else label

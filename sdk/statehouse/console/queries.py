@@ -35,7 +35,7 @@ LOG_EVENTS: Final = 60
 """The log shows this many events before the selected commit, and as many after it."""
 READS_SHOWN: Final = 16
 KEYS_PER_PAGE: Final = 200
-FOLDERS_MAX: Final = 40
+KEY_GROUPS_MAX: Final = 40
 RUNS_PER_PAGE: Final = 40
 AGENTS_PER_PAGE: Final = 100
 AGENTS_SEARCHED_MAX: Final = 1000
@@ -89,7 +89,7 @@ def before(operation: Operation) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class KeyGroup:
     """Keys with the same first path segment. The name is "" for keys without a slash."""
 
     name: str
@@ -158,7 +158,7 @@ class NamespaceView:
         with suppress(TrimmedError):  # The page marks this input and shows the others.
             for event in await _all(events):
                 for operation in event.operations:
-                    if operation.key == read.key and operation.mark is None:
+                    if operation.key == read.key and operation.system_change is None:
                         return Input(read, event, operation)
         return Input(read, None, None)
 
@@ -260,19 +260,19 @@ class NamespaceView:
 
     # -- State ----------------------------------------------------------------------------------
 
-    async def folders(self, agent_id: str, at: int, after: str = "") -> list[Folder]:
+    async def key_groups(self, agent_id: str, at: int, after: str = "") -> list[KeyGroup]:
         """Return the agent's keys at a commit, grouped by prefix. Large groups are truncated."""
-        groups: dict[str, Folder] = {}
-        while len(groups) < FOLDERS_MAX:
+        groups: dict[str, KeyGroup] = {}
+        while len(groups) < KEY_GROUPS_MAX:
             records = await self.keys(agent_id, at, after=after)
             for record in records:
-                name = folder_of(record.key)
-                groups.setdefault(name, Folder(name, [])).records.append(record)
+                name = key_group_of(record.key)
+                groups.setdefault(name, KeyGroup(name, [])).records.append(record)
             if len(records) < KEYS_PER_PAGE:
                 break
             # The last group may be huge, so skip the rest of it.
-            name = folder_of(records[-1].key)
-            groups[name] = Folder(name, groups[name].records, more=True)
+            name = key_group_of(records[-1].key)
+            groups[name] = KeyGroup(name, groups[name].records, more=True)
             if not name:
                 break
             after = name + MAX_CHARACTER
@@ -288,7 +288,7 @@ class NamespaceView:
         )
 
 
-def folder_of(key: str) -> str:
+def key_group_of(key: str) -> str:
     """Return `step/` for `step/0001`, or "" for a key without a slash."""
     name, slash, _ = key.partition("/")
     return name + slash if slash else ""

@@ -53,7 +53,7 @@ class Effect(Model):
         return self.state in (DONE, FAILED)
 
     @property
-    def place(self) -> str:
+    def record_key(self) -> str:
         """The key under which the effect is recorded."""
         names = (self.run_id, self.name, self.key) if self.key else (self.run_id, self.name)
         return "effects/" + "/".join(quote(name, safe=" :@+,=") for name in names)
@@ -67,7 +67,7 @@ class Effect(Model):
         return replace(self, idempotency_key=sha256(names.encode()).hexdigest()[:32])
 
     def to_record(self) -> dict[str, Any]:
-        """Return the value that is stored under `place`."""
+        """Return the value that is stored under `record_key`."""
         record = {"state": self.state, "arguments": self.arguments}
         if self.idempotency_key:
             record["idempotency_key"] = self.idempotency_key
@@ -83,15 +83,15 @@ class Effect(Model):
         return key.count("/") in (2, 3)
 
     @classmethod
-    def named(cls, place: str) -> Effect:
+    def from_record_key(cls, record_key: str) -> Effect:
         """Parse a record's key into an effect without arguments or state."""
-        _, run_id, name, *key = map(unquote, place.split("/"))
+        _, run_id, name, *key = map(unquote, record_key.split("/"))
         return cls(run_id, name, "".join(key), None)
 
     @classmethod
     def of(cls, record: StateResult | KeyVersion) -> Effect:
         """Decode a stored record."""
-        return replace(cls.named(record.key), **record.value, commit_ts=record.commit_ts)
+        return replace(cls.from_record_key(record.key), **record.value, commit_ts=record.commit_ts)
 
     def __str__(self) -> str:
         key_suffix = f" {self.key!r}" if self.key else ""

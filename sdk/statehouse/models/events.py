@@ -189,7 +189,7 @@ class LeaseChange(Model):
 
     def __str__(self) -> str:
         subject = f"lease {self.name}" if self.name else "claim"
-        return f"{subject} " + (f"taken by {self.holder}" if self.ttl_us else "ended")
+        return f"{subject} " + (f"acquired by {self.holder}" if self.ttl_us else "ended")
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +253,7 @@ class Operation:
         deleted: Whether it is a delete.
         namespace: The agent's namespace.
         agent_id: The agent that was written to.
-        mark: The system record, such as a `LabelChange`. None for a write or delete.
+        system_change: The system record, such as a `LabelChange`. None for a write or delete.
         before: The key's previous record, if the replay used `with_before`.
         erased: Whether the value was erased.
         trimmed: Whether retention removed the value.
@@ -267,7 +267,7 @@ class Operation:
     deleted: bool = False
     namespace: str = "default"
     agent_id: str = ""
-    mark: SystemChange | None = None
+    system_change: SystemChange | None = None
     before: StateResult | None = None
     erased: bool = False
     trimmed: bool = False
@@ -282,9 +282,9 @@ class Operation:
         result: dict[str, Any] = {}
         if scope:
             result = {"namespace": self.namespace, "agent_id": self.agent_id}
-        if self.mark is not None:
-            mark = {"kind": self.mark.kind, **self.mark.to_dict()}
-            return result | {"mark": mark, "version": self.version}
+        if self.system_change is not None:
+            system_change = {"kind": self.system_change.kind, **self.system_change.to_dict()}
+            return result | {"mark": system_change, "version": self.version}
         result |= {"key": self.key, **value_to_dict(self.value)}
         if self.before is not None:
             result["before"] = self.before.to_dict()
@@ -449,8 +449,8 @@ def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
     for event in events:
         namespace, agent_id, commit_ts = event.namespace, event.agent_id, event.commit_ts
         for operation in event.operations:
-            if operation.mark is not None:
-                records = _records_after(operation.mark, records)
+            if operation.system_change is not None:
+                records = _records_after(operation.system_change, records)
                 continue
             # A trimmed value was superseded by a later event.
             if operation.trimmed:
@@ -470,14 +470,18 @@ def replay_state(events: Iterable[ReplayEvent]) -> Snapshot:
     return Snapshot(namespace, agent_id, commit_ts, dict(sorted(records.items())))
 
 
-def _records_after(mark: SystemChange, records: dict[str, StateResult]) -> dict[str, StateResult]:
+def _records_after(
+    system_change: SystemChange, records: dict[str, StateResult]
+) -> dict[str, StateResult]:
     """Return the records that remain after a system record."""
-    if isinstance(mark, RemovalChange):
+    if isinstance(system_change, RemovalChange):
         return {}
-    if not isinstance(mark, ErasureChange):
+    if not isinstance(system_change, ErasureChange):
         return records
     return {
-        key: record for key, record in records.items() if not mark.covers(key, record.commit_ts)
+        key: record
+        for key, record in records.items()
+        if not system_change.covers(key, record.commit_ts)
     }
 
 
@@ -501,8 +505,8 @@ def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
         cause.append(f"read {', '.join(keys)}")
     for operation in event.operations:
         fields = _header(event, operation)
-        if operation.mark is not None:
-            fields += ["MARK ", one_line(str(operation.mark))]
+        if operation.system_change is not None:
+            fields += ["SYSTEM", one_line(str(operation.system_change))]
         else:
             key = one_line(operation.key)
             fields += [f"{_kind(operation):<5}", f"key={key:<20}", f"v={operation.version}"]
@@ -518,8 +522,8 @@ def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
     cause = format_metadata(event.metadata)
     for index, operation in enumerate(event.operations):
         fields = _header(event, operation)
-        if operation.mark is not None:
-            fields += ["MARK", one_line(str(operation.mark))]
+        if operation.system_change is not None:
+            fields += ["SYSTEM", one_line(str(operation.system_change))]
         else:
             kind = "DELETE" if operation.deleted else "WRITE"
             fields += [kind, f"key={one_line(operation.key)}"]
@@ -527,7 +531,7 @@ def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
         fields += [f"v={operation.version}", f"txn={event.txn_id}", f"event={index}", *cause]
         line = "  ".join(fields)
         is_gone = operation.deleted or operation.erased or operation.trimmed
-        has_value = operation.mark is None and not is_gone
+        has_value = operation.system_change is None and not is_gone
         yield f"{line}\n{_payload(operation.value)}" if has_value else line
 
 

@@ -137,7 +137,7 @@ def _lines(explanation: Explanation) -> Iterator[str]:
             continue
         commit = explanation.commits.get(branch.commit_ts)
         if commit is None:
-            yield line + (f"{branch.commit_ts} (left out)" if branch.commit_ts else "(not there)")
+            yield line + (f"{branch.commit_ts} (omitted)" if branch.commit_ts else "(absent)")
         elif commit.commit_ts in shown:
             yield f"{line}{commit.commit_ts} (above)"
         else:
@@ -160,9 +160,9 @@ def _branches(commit: ExplainedCommit, below: str) -> list[_Branch]:
     for commit_ts, reads in by_commit.items():
         named = ", ".join(_read_text(read) for read in reads)
         if commit_ts < 0:
-            edges.append((f"had read {named} (trimmed)", None))
+            edges.append((f"read {named} (trimmed)", None))
         else:
-            edges.append((f"had read {named} " + ("of " if commit_ts else ""), commit_ts))
+            edges.append((f"read {named} " + ("of " if commit_ts else ""), commit_ts))
     last = len(edges) - 1
     return [
         _Branch(
@@ -197,8 +197,8 @@ def _commit_line(commit: ExplainedCommit, explanation: Explanation) -> str:
 
 
 def _write_text(operation: Operation, explanation: Explanation) -> str:
-    if operation.mark is not None:
-        return one_line(str(operation.mark))
+    if operation.system_change is not None:
+        return one_line(str(operation.system_change))
     location = one_line(f"{operation.agent_id}/{operation.key} v{operation.version}")
     if operation.deleted:
         return f"{location} deleted"

@@ -54,7 +54,7 @@ class Call:
 
     number: int
     """Its position in the run, starting at 1."""
-    about: dict[str, Any]
+    info: dict[str, Any]
     request: dict[str, Any]
     response: dict[str, Any] | None
     """None if no response was recorded."""
@@ -62,33 +62,33 @@ class Call:
     @property
     def call_request(self) -> CallRequest:
         """The request, with its kind and name."""
-        return CallRequest(self.kind, self.about["name"], self.request)
+        return CallRequest(self.kind, self.info["name"], self.request)
 
     @property
     def kind(self) -> str:
         """One of "model", "tool", "clock" and "random"."""
-        kind: str = self.about["kind"]
+        kind: str = self.info["kind"]
         return kind
 
     @property
     def has_response(self) -> bool:
         """Whether its response was recorded, so that it can be replayed."""
         is_lost = self.response is None or "lost" in self.response
-        return not is_lost or "value" in self.about
+        return not is_lost or "value" in self.info
 
     @property
     def is_reusable(self) -> bool:
         """Whether a resumed run can reuse the response: it succeeded and is fully stored."""
-        return self.about["state"] != FAILED and not {"left", "incomplete"} & self.about.keys()
+        return self.info["state"] != FAILED and not {"left", "incomplete"} & self.info.keys()
 
     def __str__(self) -> str:
-        about = self.about
+        info = self.info
         columns = [f"{self.number:4}  {self.call_request}"]
-        if "latency_ms" in about:
-            columns.append(f"{about['latency_ms'] / 1000:.2f} s")
-        if tokens := about.get("tokens"):
+        if "latency_ms" in info:
+            columns.append(f"{info['latency_ms'] / 1000:.2f} s")
+        if tokens := info.get("tokens"):
             columns.append(f"{tokens['input']} + {tokens['output']} tokens")
-        if about.get("cost") is not None:
-            columns.append(f"cost {about['cost']:.6f}")
-        columns.append(about.get("error") or about.get("answered") or str(about.get("value", "")))
+        if info.get("cost") is not None:
+            columns.append(f"cost {info['cost']:.6f}")
+        columns.append(info.get("error") or info.get("answered") or str(info.get("value", "")))
         return "  ".join(column for column in columns if column)

@@ -151,9 +151,7 @@ class _Tool:
                 return self.function(*args, **kwargs)
             pending = self.begin_call(recorder, args, kwargs)
             if isinstance(pending, Call):
-                is_awaited = "awaited" in pending.about or inspect.iscoroutinefunction(
-                    self.function
-                )
+                is_awaited = "awaited" in pending.info or inspect.iscoroutinefunction(self.function)
                 return self.served(recorder, pending) if is_awaited else self.recorded(pending)
             try:
                 with pending.inside():
@@ -276,17 +274,17 @@ def _failed(pending: PendingCall, error: BaseException) -> Future[None] | None:
     kind = type(error)
     encode = partial(Encoder(pending.recorder.digests).encode, path="")
     args = [without_keys(arg) if isinstance(arg, str) else encode(arg) for arg in error.args]
-    about = {"type": f"{kind.__module__}.{kind.__qualname__}", "text": without_keys(str(error))}
-    return pending.end({"error": about | {"args": args}}, described(error))
+    info = {"type": f"{kind.__module__}.{kind.__qualname__}", "text": without_keys(str(error))}
+    return pending.end({"error": info | {"args": args}}, described(error))
 
 
-def _error(about: dict[str, Any]) -> Exception:
+def _error(info: dict[str, Any]) -> Exception:
     """Rebuild a recorded exception. Only classes that are already imported are instantiated."""
-    module, _, name = about["type"].rpartition(".")
+    module, _, name = info["type"].rpartition(".")
     kind = getattr(sys.modules.get(module), name, None)
     if isinstance(kind, type) and issubclass(kind, Exception):
         # Skip __init__, whose parameters may differ from the exception's args.
-        error: Exception = kind.__new__(kind, *about["args"])
-        error.args = tuple(about["args"])
+        error: Exception = kind.__new__(kind, *info["args"])
+        error.args = tuple(info["args"])
         return error
-    return RecordedError(f"{about['type']}: {about['text']}", about["type"])
+    return RecordedError(f"{info['type']}: {info['text']}", info["type"])

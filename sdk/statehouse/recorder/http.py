@@ -384,7 +384,7 @@ def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
         if not (isinstance(kind, type) and issubclass(kind, library.RequestError)):
             kind = library.ConnectError
         error = kind(response["error"]["text"], request=request)
-    if call.about.get("left"):
+    if call.info.get("left"):
         error = library.ReadError("the recorded run stopped reading here", request=request)
     if "status" not in response:
         raise error or library.ConnectError("the run recorded no response", request=request)

@@ -36,15 +36,15 @@ def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> flo
     return round(sum(count * price.get(name, 0) for name, count in counts.items()) / 1e6, 9)
 
 
-def totals_with(totals: dict[str, Any], about: Mapping[str, Any]) -> dict[str, Any]:
+def totals_with(totals: dict[str, Any], info: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's totals with one more finished call."""
     counts = totals.get("calls", {})
-    added = {"calls": counts | {about["kind"]: counts.get(about["kind"], 0) + 1}}
-    if tokens := about.get("tokens"):
+    added = {"calls": counts | {info["kind"]: counts.get(info["kind"], 0) + 1}}
+    if tokens := info.get("tokens"):
         sums = totals.get("tokens", {})
         added["tokens"] = sums | {name: sums.get(name, 0) + tokens[name] for name in tokens}
-        if about["cost"] is None:
+        if info["cost"] is None:
             added["unpriced_calls"] = totals.get("unpriced_calls", 0) + 1
         else:
-            added["cost"] = round((totals.get("cost") or 0) + about["cost"], 9)
+            added["cost"] = round((totals.get("cost") or 0) + info["cost"], 9)
     return totals | added

@@ -84,7 +84,7 @@ class Recorder:
         tape: Tape,
         writer: RunWriter | None = None,
         *,
-        about: dict[str, Any] | None = None,
+        info: dict[str, Any] | None = None,
         last_number: int = 0,
         prices: Prices | None = None,
         redact: Redact | None = None,
@@ -96,14 +96,14 @@ class Recorder:
         self.run_id = run_id
         self._tape = tape
         self._writer = writer
-        self._about = about or {}
-        self.digests = Digests(self._about.get("salt") or new_salt())
+        self._info = info or {}
+        self.digests = Digests(self._info.get("salt") or new_salt())
         self._number = last_number
         self._prices = prices or {}
         self._redaction = Redaction(redact)
         self._served = served
         self._earlier = earlier
-        incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.about]
+        incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.info]
         self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
         self._conversations = Conversations()
         self._lines: dict[tuple[int, int], int] = {}
@@ -121,7 +121,7 @@ class Recorder:
     @property
     def models(self) -> Mapping[str, str]:
         """The model substitutions of a fork, from original to replacement."""
-        models: dict[str, str] = self._about.get("models", {})
+        models: dict[str, str] = self._info.get("models", {})
         return models
 
     def begin_call(
@@ -161,30 +161,30 @@ class Recorder:
                 call_request = CallRequest(
                     MODEL, self.models.get(call_request.name, call_request.name), request
                 )
-            about = self._begin(call_request) | {
+            info = self._begin(call_request) | {
                 "asked": providers.request_preview(call_request.request)
             }
             if retry:
-                about["retry"] = retry
+                info["retry"] = retry
             if self._writer:
                 call_row, request_row, _ = row_names(self._number)
                 shortened = self._conversations.shorten(self._number, call_request.request)
-                rows = {request_row: shortened, call_row: dict(about)}
+                rows = {request_row: shortened, call_row: dict(info)}
                 self._writer.write(
                     rows, f"asked {_name_in_reason(call_request)}", within_s=BATCH_WINDOW_S
                 )
-            return PendingCall(self, self._number, call_request, about)
+            return PendingCall(self, self._number, call_request, info)
 
     def value(self, kind: str, name: str, make: Callable[[], Any]) -> Any:
         """Return the recorded time or seed, or create and record a new one."""
         call_request = CallRequest(kind, name)
         with self._lock:
             if call := self._recorded(call_request, 0):
-                return call.about["value"]
+                return call.info["value"]
             value = make()
-            about = self._begin(call_request) | {"state": DONE, "value": value}
+            info = self._begin(call_request) | {"state": DONE, "value": value}
             if self._writer:
-                rows = {row_names(self._number)[0]: about}
+                rows = {row_names(self._number)[0]: info}
                 self._writer.write(rows, within_s=VALUES_WITHIN_S)
             return value
 
@@ -192,7 +192,7 @@ class Recorder:
         self,
         number: int,
         call_request: CallRequest,
-        about: dict[str, Any],
+        info: dict[str, Any],
         response: dict[str, Any],
     ) -> Future[None] | None:
         """Record the end of a call."""
@@ -201,19 +201,19 @@ class Recorder:
         if call_request.kind == MODEL:
             allowed = without_tool_credentials(response, self.digests.placeholder)
             if allowed != response:
-                response, about["incomplete"] = allowed, True
+                response, info["incomplete"] = allowed, True
         response = self._redaction.of(response)
-        if "error" in about:
-            about["error"] = self._redaction.of(about["error"])[:ERROR_MAX]
-        about["answered"] = providers.response_preview(response)
+        if "error" in info:
+            info["error"] = self._redaction.of(info["error"])[:ERROR_MAX]
+        info["answered"] = providers.response_preview(response)
         if call_request.kind == MODEL and (tokens := providers.tokens_of(response)):
-            about["tokens"] = tokens
-            about["cost"] = cost_of(self._prices, call_request.name, tokens)
+            info["tokens"] = tokens
+            info["cost"] = cost_of(self._prices, call_request.name, tokens)
         with self._lock:
-            self._about = totals_with(self._about, about)
+            self._info = totals_with(self._info, info)
             call_row, _, response_row = row_names(number)
-            rows = {response_row: response, call_row: about, "": self._about}
-            return self._writer.write(rows, _commit_reason(call_request, about))
+            rows = {response_row: response, call_row: info, "": self._info}
+            return self._writer.write(rows, _commit_reason(call_request, info))
 
     def wait(self, written: Future[None] | None) -> None:
         """Wait until a call is committed; see `RunWriter.wait`."""
@@ -230,7 +230,7 @@ class Recorder:
         error = (call.response or {}).get("error", {})
         if not str(error.get("type")).endswith("CancelledError"):
             return
-        await asyncio.sleep(call.about["latency_ms"] / 1000 + CANCELLED_WITHIN_S)
+        await asyncio.sleep(call.info["latency_ms"] / 1000 + CANCELLED_WITHIN_S)
         message = (
             f"call {call.number}, {call.call_request}, was cancelled in the recording, but not now"
         )
@@ -255,7 +255,7 @@ class Recorder:
         if left_out := self._left_out():
             ended["left_out"] = left_out
         with self._lock:
-            self._writer.write({"": self._about | ended}, f"run {ended['state']}")
+            self._writer.write({"": self._info | ended}, f"run {ended['state']}")
         self._writer.close()
         if self.own_client is not None:
             self.own_client.close()
@@ -272,7 +272,7 @@ class Recorder:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
         repeated, left_out = set(self._tape.served), []
         for call in self._earlier:
-            if call.number in repeated or call.about.get("within") in repeated:
+            if call.number in repeated or call.info.get("within") in repeated:
                 repeated.add(call.number)
             else:
                 left_out.append(call.number)
@@ -318,7 +318,7 @@ class Recorder:
 
     def _version_hint(self) -> str:
         """Return a hint if a provider SDK's version changed, since it may send other fields."""
-        recorded, installed = self._about.get("libraries", {}), libraries()
+        recorded, installed = self._info.get("libraries", {}), libraries()
         changed = [
             name for name in recorded if installed.get(name, recorded[name]) != recorded[name]
         ]
@@ -335,30 +335,30 @@ class Recorder:
             task = 0
         line = self._lines.setdefault((threading.get_ident(), task), len(self._lines))
         asked_at = wall_clock().isoformat(timespec="microseconds")
-        about: dict[str, Any] = {
+        info: dict[str, Any] = {
             "kind": call_request.kind,
             "name": call_request.name,
             "state": ASKED,
         }
-        about |= {"asked_at": asked_at, "line": line, "format": FORMAT}
-        return about | ({"within": tool} if (tool := within.get()) else {})
+        info |= {"asked_at": asked_at, "line": line, "format": FORMAT}
+        return info | ({"within": tool} if (tool := within.get()) else {})
 
 
 class PendingCall:
     """A call in flight."""
 
     def __init__(
-        self, recorder: Recorder, number: int, call_request: CallRequest, about: dict[str, Any]
+        self, recorder: Recorder, number: int, call_request: CallRequest, info: dict[str, Any]
     ) -> None:
         self.recorder = recorder
         self.call_request = call_request
         self._number = number
-        self._about = about
+        self._info = info
         self._started_s = time.monotonic()
 
     def note(self, **fields: Any) -> None:
         """Add fields to the call's summary."""
-        self._about |= fields
+        self._info |= fields
 
     def elapsed_ms(self) -> float:
         """Return the milliseconds since the call started."""
@@ -369,9 +369,9 @@ class PendingCall:
         ended: dict[str, Any] = {"state": DONE, "latency_ms": self.elapsed_ms()}
         if error:
             ended |= {"state": FAILED, "error": error}
-        about = self._about | ended
+        info = self._info | ended
         try:
-            return self.recorder.ended(self._number, self.call_request, about, response)
+            return self.recorder.ended(self._number, self.call_request, info, response)
         except Exception:
             # A recording failure must not cost the application its response.
             LOG.exception(
@@ -399,12 +399,12 @@ def _call_site() -> str:
     return ""
 
 
-def _commit_reason(call_request: CallRequest, about: dict[str, Any]) -> str:
+def _commit_reason(call_request: CallRequest, info: dict[str, Any]) -> str:
     """Return the reason for the commit that records a response."""
-    fields = [f"{about['latency_ms'] / 1000:.1f} s"]
-    if tokens := about.get("tokens"):
+    fields = [f"{info['latency_ms'] / 1000:.1f} s"]
+    if tokens := info.get("tokens"):
         fields.insert(0, f"{tokens['input']} + {tokens['output']} tokens")
-    verb = "answered" if about["state"] == DONE else "failed"
+    verb = "answered" if info["state"] == DONE else "failed"
     return f"{_name_in_reason(call_request)} {verb}: {', '.join(fields)}"
 
 

@@ -42,8 +42,8 @@ def row_names(number: int) -> tuple[str, str, str]:
 
 def rows_of(call: Call) -> Rows:
     """Return the rows that store a call."""
-    about, request, response = row_names(call.number)
-    rows: Rows = {about: call.about}
+    call_row, request, response = row_names(call.number)
+    rows: Rows = {call_row: call.info}
     if call.request:
         rows[request] = call.request
     if call.response is not None:
@@ -58,13 +58,13 @@ class Run:
     Attributes:
         agent_id: The agent that stores the run.
         run_id: The run's id.
-        about: Its state, timestamps and totals; see docs/recorder.md.
+        info: Its state, timestamps and totals; see docs/recorder.md.
         calls: All its calls in order, including those of earlier attempts.
     """
 
     agent_id: str
     run_id: str
-    about: dict[str, Any]
+    info: dict[str, Any]
     calls: tuple[Call, ...]
     commit_ts: int = 0
     """The last commit that changed its totals; 0 for a run from a file."""
@@ -149,20 +149,20 @@ class Run:
             path: The file, which is overwritten.
         """
         conversations = Conversations()
-        rows: Rows = {"": self.about}
+        rows: Rows = {"": self.info}
         for call in self.calls:
             shortened = conversations.shorten(call.number, call.request)
             rows |= rows_of(replace(call, request=shortened))
         stored = {"agent_id": self.agent_id, "run_id": self.run_id, "rows": rows}
         Path(path).write_text(json.dumps(stored, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
-    def made(self) -> list[Call]:
+    def executed_calls(self) -> list[Call]:
         """List the calls of the latest attempt.
 
         Returns:
             The calls in order, without those that only earlier attempts made.
         """
-        left_out = set(self.about.get("left_out", ()))
+        left_out = set(self.info.get("left_out", ()))
         return [call for call in self.calls if call.number not in left_out]
 
     def cost(self, prices: Prices | None = None) -> float | None:
@@ -177,11 +177,11 @@ class Run:
         Raises:
             InvalidRequestError: The price list has an unknown token type.
         """
-        models = [call for call in self.calls if "tokens" in call.about]
+        models = [call for call in self.calls if "tokens" in call.info]
         costs = [
-            call.about.get("cost")
+            call.info.get("cost")
             if prices is None
-            else cost_of(check(prices), call.about["name"], call.about["tokens"])
+            else cost_of(check(prices), call.info["name"], call.info["tokens"])
             for call in models
         ]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
@@ -204,33 +204,33 @@ class Run:
                 return self.correct(prices, own)
         calls: list[Call] = []
         zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
-        about = self.about | zero_totals
+        info = self.info | zero_totals
         for call in self.calls:
-            if tokens := call.about.get("tokens"):
-                cost = cost_of(check(prices), call.about["name"], tokens)
-                call = replace(call, about=call.about | {"cost": cost})
-            about = totals_with(about, call.about) if call.response is not None else about
+            if tokens := call.info.get("tokens"):
+                cost = cost_of(check(prices), call.info["name"], tokens)
+                call = replace(call, info=call.info | {"cost": cost})
+            info = totals_with(info, call.info) if call.response is not None else info
             calls.append(call)
         run_key = key_of_run(self.run_id)
         writer = RunWriter(client, self.agent_id, self.run_id, run_key, since=self.commit_ts)
         changed = [new for new, old in zip(calls, self.calls, strict=True) if new != old]
         for start in range(0, len(changed), CALL_BATCH_SIZE):
             rows = {
-                row_names(call.number)[0]: call.about for call in changed[start:][:CALL_BATCH_SIZE]
+                row_names(call.number)[0]: call.info for call in changed[start:][:CALL_BATCH_SIZE]
             }
-            writer.commit(rows | {"": about}, "prices corrected")
+            writer.commit(rows | {"": info}, "prices corrected")
         return self.load(self.agent_id, self.run_id, client)
 
     def __str__(self) -> str:
-        about = self.about
-        summary = [f"run {self.run_id} of agent {self.agent_id}: {about['state']}"]
-        if "error" in about:
-            summary.append(about["error"])
+        info = self.info
+        summary = [f"run {self.run_id} of agent {self.agent_id}: {info['state']}"]
+        if "error" in info:
+            summary.append(info["error"])
         return "\n".join([", ".join(summary), *map(str, self.calls)])
 
 
-def _check_format(about: dict[str, Any], source: str) -> None:
-    if about["format"] > FORMAT:
+def _check_format(info: dict[str, Any], source: str) -> None:
+    if info["format"] > FORMAT:
         raise InvalidRequestError(f"{source}: a newer release wrote this run; upgrade to read it")
 
 
@@ -242,14 +242,14 @@ def _calls(rows: Rows) -> tuple[Call, ...]:
         if not key.startswith("/calls/"):
             continue
         number = int(key.rpartition("/")[2])
-        about, request, response = row_names(number)
+        call_row, request, response = row_names(number)
         try:
             if request in rows:
                 requests[number] = restore(_reassemble(rows, request), requests)
             stored_response = _reassemble(rows, response) if response in rows else None
         except KeyError as error:
             raise NotFoundError(f"{key[1:]}: a part was erased or trimmed: {error}") from None
-        calls.append(Call(number, rows[about], requests.get(number, {}), stored_response))
+        calls.append(Call(number, rows[call_row], requests.get(number, {}), stored_response))
     return tuple(calls)
 
 

@@ -262,8 +262,10 @@ def replay(
 
     def start() -> Recorder:
         recorded = run if isinstance(run, Run) else Run.read(run)
-        tape = Tape(recorded.made(), ignore=ignore, in_order="left_out" not in recorded.about)
-        options: dict[str, Any] = {"about": recorded.about, "redact": redact}
+        tape = Tape(
+            recorded.executed_calls(), ignore=ignore, in_order="left_out" not in recorded.info
+        )
+        options: dict[str, Any] = {"info": recorded.info, "redact": redact}
         served = kinds | {CLOCK, RANDOM}
         return Recorder(recorded.agent_id, recorded.run_id, tape, served=served, **options)
 
@@ -325,7 +327,7 @@ def _recording(
     client: Statehouse,
     names: tuple[str, str],
     tape: Tape,
-    about: dict[str, Any],
+    info: dict[str, Any],
     reason: str,
     *,
     since: int = 0,
@@ -334,13 +336,13 @@ def _recording(
     **options: Any,
 ) -> Recorder:
     """Commit the start of a run, and return its recorder."""
-    about = {name: value for name, value in about.items() if name not in ("ended_at", "error")}
-    about |= {"state": "running", "libraries": libraries(), "recorder": token_hex(4)}
-    about |= {"format": FORMAT, "salt": about.get("salt") or new_salt()}
+    info = {name: value for name, value in info.items() if name not in ("ended_at", "error")}
+    info |= {"state": "running", "libraries": libraries(), "recorder": token_hex(4)}
+    info |= {"format": FORMAT, "salt": info.get("salt") or new_salt()}
     writer = RunWriter(client, *names, key_of_run(names[1]), since=since, claim=claim)
     # The run's own key looks like a user's. The second one makes a merge of it recognizable.
-    writer.start({"": about, "/recorder": about["recorder"]}, reason)
-    return Recorder(*names, tape, writer, about=about, last_number=last_number, **options)
+    writer.start({"": info, "/recorder": info["recorder"]}, reason)
+    return Recorder(*names, tape, writer, info=info, last_number=last_number, **options)
 
 
 def _start_recording(
@@ -355,7 +357,7 @@ def _start_recording(
             return _recording(client, names, tape, _new_run(), "run begins", **options)
     _take_over(client, names, options["claim"])
     before = Run.load(agent_id, run_id, client)
-    if before.about["state"] == DONE:
+    if before.info["state"] == DONE:
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
@@ -363,9 +365,9 @@ def _start_recording(
     last_number = max((call.number for call in before.calls), default=0)
     options = options | {"since": before.commit_ts, "last_number": last_number}
     options["earlier"] = without_retries(before.calls)
-    about = {name: value for name, value in before.about.items() if name != "left_out"}
+    info = {name: value for name, value in before.info.items() if name != "left_out"}
     tape = Tape(good, live=True, resuming=True)
-    return _recording(client, names, tape, about, "run resumed", **options)
+    return _recording(client, names, tape, info, "run resumed", **options)
 
 
 def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) -> None:
@@ -376,9 +378,9 @@ def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) 
     def take(tx: Transaction) -> None:
         if claim is not None:
             tx.require(claim)
-        about: Any = tx.get(agent_id, run_key)
-        if about and about["state"] != DONE:
-            tx.write(agent_id, run_key, about | {"recorder": token_hex(4)})
+        info: Any = tx.get(agent_id, run_key)
+        if info and info["state"] != DONE:
+            tx.write(agent_id, run_key, info | {"recorder": token_hex(4)})
         else:
             tx.abort()
 
@@ -397,21 +399,21 @@ def _start_fork(
     later = run.calls[len(earlier) :]
     if not later or later[0].number != number:
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
-    about = _new_run() | {"salt": run.about.get("salt")}
-    about["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
-    if left_out := [skipped for skipped in run.about.get("left_out", ()) if skipped < number]:
-        about["left_out"] = left_out
+    info = _new_run() | {"salt": run.info.get("salt")}
+    info["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
+    if left_out := [skipped for skipped in run.info.get("left_out", ()) if skipped < number]:
+        info["left_out"] = left_out
     if model is not None:
-        about["models"] = {_model_at(run, number): model}
+        info["models"] = {_model_at(run, number): model}
     reason = f"run {run.run_id} from call {number} on"
     client.fork(run.agent_id, agent_id, _first_commit(client, run, later[0]) - 1, reason=reason)
     for call in earlier:
-        about = totals_with(about, call.about) if call.response is not None else about
+        info = totals_with(info, call.info) if call.response is not None else info
     inherited = Run.load(agent_id, run.run_id, client)
     options = options | {"since": inherited.commit_ts, "last_number": number - 1}
-    made = [call for call in run.made() if call.number < number and call.has_response]
-    tape = Tape(made, live=True, in_order="left_out" not in run.about)
-    recorder = _recording(client, (agent_id, run.run_id), tape, about, reason, **options)
+    reused = [call for call in run.executed_calls() if call.number < number and call.has_response]
+    tape = Tape(reused, live=True, in_order="left_out" not in run.info)
+    recorder = _recording(client, (agent_id, run.run_id), tape, info, reason, **options)
     # Times and random numbers may have been recorded later than the call itself.
     recorder.copy([call for call in earlier if call not in inherited.calls])
     return recorder
@@ -422,7 +424,7 @@ def _first_commit(client: Statehouse, run: Run, call: Call) -> int:
     key = key_of_run(run.run_id) + row_names(call.number)[0]
     trimmed_ts = 0
     for version in client.history(run.agent_id, key, verified=True):
-        if version.exists and version.value["asked_at"] == call.about["asked_at"]:
+        if version.exists and version.value["asked_at"] == call.info["asked_at"]:
             return trimmed_ts or version.commit_ts
         trimmed_ts = version.commit_ts if version.trimmed else 0
     raise NotFoundError(f"agent {run.agent_id!r} has no run {run.run_id!r} in this cluster")
@@ -432,7 +434,7 @@ def _model_at(run: Run, number: int) -> str:
     """Return the model of the first model call at or after this number."""
     for call in run.calls:
         if call.number >= number and call.kind == MODEL:
-            name: str = call.about["name"]
+            name: str = call.info["name"]
             return name
     raise InvalidRequestError(f"run {run.run_id!r} has no model call at or after call {number}")
 

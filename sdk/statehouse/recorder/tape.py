@@ -76,11 +76,11 @@ class Tape:
         self._live = live
         self._resuming = resuming
         # Concurrent calls interleave differently each time, so order applies to one thread only.
-        self._in_order = in_order and all(call.about.get("line", 0) == 0 for call in self.remaining)
+        self._in_order = in_order and all(call.info.get("line", 0) == 0 for call in self.remaining)
         self._has_begun = not live
         self._failed: list[Call] = []
-        self._callers = {call.about.get("within") for call in self.remaining}
-        self.has_format_1 = any("format" not in call.about for call in self.remaining)
+        self._callers = {call.info.get("within") for call in self.remaining}
+        self.has_format_1 = any("format" not in call.info for call in self.remaining)
         self.served: set[int] = set()
         """The numbers of the calls that were served."""
 
@@ -124,7 +124,7 @@ class Tape:
             return
         within = {call.number}
         for other in self.remaining:
-            if other.about.get("within") in within:
+            if other.info.get("within") in within:
                 within.add(other.number)
                 del self._remaining[other.number]
 
@@ -188,7 +188,7 @@ class Tape:
     def _serve(self, call: Call, call_request: CallRequest) -> Call | None:
         if call.has_response:
             self.served.add(call.number)
-            if call.kind == MODEL and call.about["state"] == FAILED:
+            if call.kind == MODEL and call.info["state"] == FAILED:
                 self._failed.append(call)
             return call
         if self._live:
@@ -229,9 +229,9 @@ def without_retries(calls: Iterable[Call]) -> list[Call]:
     """Drop the failed attempts that the provider's SDK retried."""
     kept: list[Call] = []
     for call in calls:
-        if retry := call.about.get("retry", 0):
+        if retry := call.info.get("retry", 0):
             for index, earlier in reversed(list(enumerate(kept))):
-                if earlier.about.get("retry", 0) == retry - 1 and earlier.request == call.request:
+                if earlier.info.get("retry", 0) == retry - 1 and earlier.request == call.request:
                     del kept[index]
                     break
         kept.append(call)
@@ -244,7 +244,7 @@ def _digest(call_request: CallRequest) -> bytes:
 
 
 def _for_call(call: Call, call_request: CallRequest, format_1: CallRequest | None) -> CallRequest:
-    return call_request if "format" in call.about or format_1 is None else format_1
+    return call_request if "format" in call.info or format_1 is None else format_1
 
 
 def _annotation_changes(

@@ -13,11 +13,13 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Final, Self
 
 from statehouse._extras import require_server
 from statehouse._sync.client import Statehouse
+from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError
 from statehouse.testing.node import PROBE_TIMEOUT_S, Node, NodeReport
 from statehouse.testing.processes import ClusterError, free_base_port
@@ -65,26 +67,26 @@ class LocalCluster:
         base_port: int | None = None,
     ) -> None:
         self._temporary = data is None
-        self.folder = Path(data or tempfile.mkdtemp(prefix="statehouse-")).resolve()
-        self._layout = self.folder / LAYOUT
-        known: dict[str, int] = (
+        self.directory = Path(data or tempfile.mkdtemp(prefix="statehouse-")).resolve()
+        self._layout = self.directory / LAYOUT
+        layout: dict[str, int] = (
             json.loads(self._layout.read_text()) if self._layout.exists() else {}
         )
-        for name, given in (("nodes", nodes), ("base_port", base_port)):
-            if known and given and given != known[name]:
+        for name, requested in (("nodes", nodes), ("base_port", base_port)):
+            if layout and requested and requested != layout[name]:
                 raise ClusterError(
-                    f"the cluster in {self.folder} has {name} {known[name]}, not {given}: "
+                    f"the cluster in {self.directory} has {name} {layout[name]}, not {requested}: "
                     "omit the option, wipe that cluster, or choose another directory"
                 )
-        self.size: int = known.get("nodes") or nodes or DEFAULT_NODES
+        self.size: int = layout.get("nodes") or nodes or DEFAULT_NODES
         self.base_port: int = (
-            known.get("base_port") or base_port or free_base_port(self.size + JOINERS_MAX)
+            layout.get("base_port") or base_port or free_base_port(self.size + JOINERS_MAX)
         )
 
     @property
     def nodes(self) -> list[Node]:
         """The initial members, and the nodes that were started to join them."""
-        joiners = {int(path.name[1:]) for path in self.folder.glob("n[1-9]*") if path.is_dir()}
+        joiners = {int(path.name[1:]) for path in self.directory.glob("n[1-9]*") if path.is_dir()}
         return [self.node(number) for number in sorted(joiners | set(range(1, self.size + 1)))]
 
     @property
@@ -101,25 +103,27 @@ class LocalCluster:
         Returns:
             The node, whether or not it is running.
         """
-        return Node(number, self.folder / f"n{number}", self.base_port)
+        return Node(number, self.directory / f"n{number}", self.base_port)
 
-    def client(self, *, namespace: str | None = None, timeout: float | None = None) -> Statehouse:
+    def client(
+        self, *, namespace: str | None = None, timeout: float | timedelta | None = None
+    ) -> Statehouse:
         """Create a client for this cluster.
 
         Args:
             namespace: The client's default namespace.
-            timeout: Timeout for each request in seconds, including retries.
+            timeout: Timeout for each request in seconds or as a timedelta, including retries.
 
         Returns:
             A new client, which the caller must close.
         """
         return Statehouse(self.endpoints, namespace, timeout, credentials="")
 
-    def start(self, *, timeout_s: float = START_TIMEOUT_S) -> None:
+    def start(self, *, timeout: float | timedelta = START_TIMEOUT_S) -> None:
         """Start all stopped nodes, and wait until every member serves and writes are possible.
 
         Args:
-            timeout_s: Maximum wait in seconds.
+            timeout: Maximum wait in seconds or as a timedelta.
 
         Raises:
             ClusterError: A port is in use, a node exited, or the timeout passed. The nodes that
@@ -127,13 +131,13 @@ class LocalCluster:
             ModuleNotFoundError: The `statehouse-server` package is not installed.
         """
         require_server()
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with (self.folder / LOCK).open("a") as lock:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with (self.directory / LOCK).open("a") as lock:
             # A concurrent start waits here, and then finds the cluster running.
             fcntl.flock(lock, fcntl.LOCK_EX)
-            self._start(timeout_s)
+            self._start(timeout)
 
-    def _start(self, timeout_s: float) -> None:
+    def _start(self, timeout: float | timedelta) -> None:
         stopped = [node for node in self.nodes if node.pid() is None]
         for node in stopped:
             # Check before recording the ports, so that a retry can choose others.
@@ -143,7 +147,7 @@ class LocalCluster:
             for node in stopped:
                 self.spawn(node.number)
                 started.append(node)
-            self.wait(lambda reports: all(report.is_up for report in reports), timeout_s=timeout_s)
+            self.wait(lambda reports: all(report.is_up for report in reports), timeout=timeout)
         except BaseException:
             for node in started:
                 node.signal(signal.SIGKILL)
@@ -164,7 +168,7 @@ class LocalCluster:
         node = self.node(number)
         if node.pid() is not None:
             raise ClusterError(f"{node.name} is already running")
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         self._layout.write_text(json.dumps({"nodes": self.size, "base_port": self.base_port}))
         parent_option = ["--parent-pid", str(os.getpid())] if self._temporary else []
         if number > self.size:
@@ -173,12 +177,12 @@ class LocalCluster:
         peers = ",".join(f"{member.name}={member.peer_address}" for member in members)
         return node.start(["--peers", peers, *parent_option])
 
-    def join(self, number: int, *, timeout_s: float = START_TIMEOUT_S) -> str:
+    def join(self, number: int, *, timeout: float | timedelta = START_TIMEOUT_S) -> str:
         """Start an additional node that waits to be added.
 
         Args:
             number: The node's number, greater than the number of initial members.
-            timeout_s: Maximum wait in seconds for the node to respond.
+            timeout: Maximum wait for the node to respond, in seconds or as a timedelta.
 
         Returns:
             Its peer address, for `client.cluster.add_member`.
@@ -189,14 +193,14 @@ class LocalCluster:
         if number <= self.size:
             raise ClusterError(f"n{number} is one of the first {self.size} nodes: start it instead")
         self.spawn(number)
-        self.wait(lambda reports: _responds(reports, number), timeout_s=timeout_s, writes=False)
+        self.wait(lambda reports: _responds(reports, number), timeout=timeout, writes=False)
         return self.node(number).peer_address
 
-    def stop(self, *, timeout_s: float = STOP_TIMEOUT_S) -> list[str]:
+    def stop(self, *, timeout: float | timedelta = STOP_TIMEOUT_S) -> list[str]:
         """Stop all nodes gracefully, and kill those that do not exit in time.
 
         Args:
-            timeout_s: Maximum total wait in seconds before killing.
+            timeout: Maximum total wait before killing, in seconds or as a timedelta.
 
         Returns:
             The names of the nodes that were killed.
@@ -204,27 +208,29 @@ class LocalCluster:
         for node in self.nodes:
             node.signal(signal.SIGTERM)
         killed = []
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + checked_wait_s(timeout)
         for node in self.nodes:
-            if not node.ends(deadline_s - time.monotonic()):
+            if not node.wait_for_exit(max(0, deadline_s - time.monotonic())):
                 self.kill(node.number)
                 killed.append(node.name)
         return killed
 
-    def stop_node(self, number: int, *, timeout_s: float = STOP_TIMEOUT_S) -> None:
+    def stop_node(self, number: int, *, timeout: float | timedelta = STOP_TIMEOUT_S) -> None:
         """Stop one node gracefully and wait for it to exit.
 
         Args:
             number: The node's number.
-            timeout_s: Maximum wait in seconds.
+            timeout: Maximum wait in seconds or as a timedelta.
 
         Raises:
             ClusterError: The node did not exit in time.
         """
         node = self.node(number)
         node.signal(signal.SIGTERM)
-        if not node.ends(timeout_s):
-            raise ClusterError(f"{node.name} did not stop in {timeout_s:g} s: see {node.log}")
+        if not node.wait_for_exit(timeout):
+            raise ClusterError(
+                f"{node.name} did not stop in {checked_wait_s(timeout):g} s: see {node.log}"
+            )
 
     def kill(self, number: int) -> None:
         """Simulate a crash: send SIGKILL to a node and wait for it to exit.
@@ -238,23 +244,23 @@ class LocalCluster:
         node = self.node(number)
         if not node.signal(signal.SIGKILL):
             raise ClusterError(f"{node.name} is not running: there is nothing to kill")
-        if not node.ends(STOP_TIMEOUT_S):
+        if not node.wait_for_exit(STOP_TIMEOUT_S):
             raise ClusterError(f"{node.name} is still running {STOP_TIMEOUT_S:g} s after SIGKILL")
 
-    def restart(self, number: int, *, timeout_s: float = START_TIMEOUT_S) -> None:
+    def restart(self, number: int, *, timeout: float | timedelta = START_TIMEOUT_S) -> None:
         """Stop a node if it is running, start it, and wait until it serves.
 
         If too few nodes are running for a quorum, this waits only until the node responds.
 
         Args:
             number: The node's number.
-            timeout_s: Maximum wait in seconds for the start.
+            timeout: Maximum wait for the start, in seconds or as a timedelta.
 
         Raises:
             ClusterError: There is no such node, or it did not stop or start in time.
         """
         if number not in [node.number for node in self.nodes]:
-            raise ClusterError(f"there is no n{number} in {self.folder}; use `join` to add it")
+            raise ClusterError(f"there is no n{number} in {self.directory}; use `join` to add it")
         self.stop_node(number)
         self.spawn(number)
         running = sum(self.node(other).pid() is not None for other in range(1, self.size + 1))
@@ -264,7 +270,7 @@ class LocalCluster:
             serving = any(report.serving for report in reports if report.node.number == number)
             return serving if quorate else _responds(reports, number)
 
-        self.wait(up, timeout_s=timeout_s, writes=quorate)
+        self.wait(up, timeout=timeout, writes=quorate)
 
     def wipe(self) -> None:
         """Kill all nodes and delete the cluster's directory.
@@ -272,14 +278,14 @@ class LocalCluster:
         Raises:
             ClusterError: The directory holds no cluster, or a node survived. Nothing is deleted.
         """
-        if not self.folder.exists():
+        if not self.directory.exists():
             return
         if not self._layout.exists():
-            raise ClusterError(f"{self.folder} holds no local cluster: nothing was removed")
+            raise ClusterError(f"{self.directory} holds no local cluster: nothing was removed")
         running = [node for node in self.nodes if node.signal(signal.SIGKILL)]
-        if not all(node.ends(STOP_TIMEOUT_S) for node in running):
-            raise ClusterError(f"a node survived SIGKILL: {self.folder} was not removed")
-        shutil.rmtree(self.folder)
+        if not all(node.wait_for_exit(STOP_TIMEOUT_S) for node in running):
+            raise ClusterError(f"a node survived SIGKILL: {self.directory} was not removed")
+        shutil.rmtree(self.directory)
 
     def reports(self) -> list[NodeReport]:
         """Query all nodes.
@@ -305,7 +311,7 @@ class LocalCluster:
         ]
         return max(leading)[1] if leading else None
 
-    def takes_writes(self, reports: list[NodeReport] | None = None) -> bool:
+    def accepts_writes(self, reports: list[NodeReport] | None = None) -> bool:
         """Check with a linearizable read that a leader has a quorum. Nothing is written.
 
         Args:
@@ -329,24 +335,24 @@ class LocalCluster:
         self,
         ready: Callable[[list[NodeReport]], bool],
         *,
-        timeout_s: float = START_TIMEOUT_S,
+        timeout: float | timedelta = START_TIMEOUT_S,
         writes: bool = True,
     ) -> None:
         """Poll the nodes until a condition holds.
 
         Args:
             ready: The condition. Receives one report per node.
-            timeout_s: Maximum wait in seconds.
+            timeout: Maximum wait in seconds or as a timedelta.
             writes: Also wait until the cluster can commit writes.
 
         Raises:
             ClusterError: The timeout passed, or a node that was running has exited.
         """
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + checked_wait_s(timeout)
         running = [node for node in self.nodes if node.pid() is not None]
         while True:
             reports = self.reports()
-            if ready(reports) and (not writes or self.takes_writes(reports)):
+            if ready(reports) and (not writes or self.accepts_writes(reports)):
                 return
             for node in running:
                 if node.pid() is None:
@@ -355,7 +361,9 @@ class LocalCluster:
                     )
             if time.monotonic() > deadline_s:
                 state = "; ".join(map(str, reports))
-                raise ClusterError(f"not ready after {timeout_s:g} s: {state}; see {self.folder}")
+                raise ClusterError(
+                    f"not ready after {checked_wait_s(timeout):g} s: {state}; see {self.directory}"
+                )
             time.sleep(POLL_INTERVAL_S)
 
     def __enter__(self) -> Self:

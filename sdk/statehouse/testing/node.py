@@ -8,10 +8,12 @@ import os
 import time
 from collections import deque
 from dataclasses import asdict, dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
 from statehouse._sync.client import Statehouse
+from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError
 from statehouse.models.cluster import NodeStatus
 from statehouse.testing import processes
@@ -28,12 +30,12 @@ class Node:
 
     Attributes:
         number: The node's number, starting at 1.
-        folder: The directory that holds its data and log.
+        directory: The directory that holds its data and log.
         base_port: The client port of node 1.
     """
 
     number: int
-    folder: Path
+    directory: Path
     base_port: int
 
     @property
@@ -54,17 +56,17 @@ class Node:
     @property
     def data(self) -> Path:
         """The data directory."""
-        return self.folder / "data"
+        return self.directory / "data"
 
     @property
     def log(self) -> Path:
         """The log file."""
-        return self.folder / "log"
+        return self.directory / "log"
 
     @property
     def record(self) -> Path:
         """The file that records the node's PID and start time."""
-        return self.folder / "process.json"
+        return self.directory / "process.json"
 
     def pid(self) -> int | None:
         """Look up the node's process.
@@ -76,7 +78,7 @@ class Node:
             process = Process(**json.loads(self.record.read_text()))
         except FileNotFoundError:
             return None
-        return process.pid if process.runs(str(self.data)) else None
+        return process.pid if process.is_running(str(self.data)) else None
 
     def check_ports(self) -> None:
         """Check that the node's ports are free.
@@ -104,7 +106,7 @@ class Node:
             ClusterError: One of the node's ports is in use.
         """
         self.check_ports()
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         command = [*processes.DAEMON, "--name", self.name]
         command += ["--listen", self.client_address, "--peer-listen", self.peer_address]
         process = Process.start([*command, "--data", str(self.data), *arguments], self.log)
@@ -127,16 +129,16 @@ class Node:
             os.kill(pid, number)
         return True
 
-    def ends(self, timeout_s: float) -> bool:
+    def wait_for_exit(self, timeout: float | timedelta) -> bool:
         """Wait for the node to exit.
 
         Args:
-            timeout_s: Maximum wait in seconds.
+            timeout: Maximum wait in seconds or as a timedelta.
 
         Returns:
             False if it is still running after the timeout.
         """
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + checked_wait_s(timeout)
         while self.pid() is not None:
             if time.monotonic() > deadline_s:
                 return False
@@ -151,7 +153,7 @@ class Node:
         """
         pid = self.pid()
         status = None
-        if pid is not None and processes.listens(self.client_address):
+        if pid is not None and processes.is_listening(self.client_address):
             with (
                 Statehouse(self.client_address, timeout=PROBE_TIMEOUT_S, credentials="") as client,
                 contextlib.suppress(StatehouseError),

@@ -53,7 +53,7 @@ class Process:
         process.returncode = 0
         return cls(process.pid, _started_ticks(process.pid))
 
-    def runs(self, argument: str) -> bool:
+    def is_running(self, argument: str) -> bool:
         """Return whether the process is still running with `argument` in its command line."""
         started_ticks = _started_ticks(self.pid)
         if started_ticks is None:
@@ -138,7 +138,7 @@ def is_free(port: int) -> bool:
         return True
 
 
-def listens(address: str) -> bool:
+def is_listening(address: str) -> bool:
     """Return whether `host:port` accepts connections. Much cheaper than a failing RPC."""
     host, _, port = address.rpartition(":")
     try:

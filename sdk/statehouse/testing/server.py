@@ -7,6 +7,7 @@ import re
 import subprocess
 import tempfile
 import time
+from datetime import timedelta
 from importlib import import_module
 from typing import IO, TYPE_CHECKING, Final, Self
 
@@ -83,12 +84,14 @@ class Server:
             self._process.kill()
             self._process.wait()
 
-    def client(self, *, namespace: str | None = None, timeout: float | None = None) -> Statehouse:
+    def client(
+        self, *, namespace: str | None = None, timeout: float | timedelta | None = None
+    ) -> Statehouse:
         """Create a client for this node.
 
         Args:
             namespace: The client's default namespace.
-            timeout: Timeout for each request in seconds, including retries.
+            timeout: Timeout for each request in seconds or as a timedelta, including retries.
 
         Returns:
             A new client, which the caller must close.

@@ -18,7 +18,7 @@ SERVE = """
 import sys
 
 from statehouse.integrations.mcp_server.memory import Memory
-from statehouse.integrations.mcp_server.program import MEMORY, server
+from statehouse.integrations.mcp_server.cli import MEMORY, server
 
 from statehouse import AsyncStatehouse
 

@@ -14,7 +14,7 @@ def test_an_agent_does_not_notice_a_leader_killed_at_any_step(
     name, start, expected_replies, cluster
 ):
     for step in count(1):
-        result = start(name, cluster.endpoints, f"test-{uuid4()}", step, cluster.folder, True)
+        result = start(name, cluster.endpoints, f"test-{uuid4()}", step, cluster.directory, True)
         assert result == (0, expected_replies[name]), step
         if all(node.pid() for node in cluster.nodes):
             break  # It finished before that commit.

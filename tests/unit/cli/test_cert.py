@@ -37,7 +37,7 @@ def cert(tmp_path, monkeypatch):
 
 def test_init_creates_node_directories_and_admin_credentials(cert, tmp_path):
     cert("init", "n1=10.0.0.1,db1.corp", "n2=::1", "--port", "4000")
-    directory = tmp_path / "secure"
+    directory = tmp_path / "certs"
     NodeCertificates(directory / "n1", "n1", ["10.0.0.1", "db1.corp", "127.0.0.1"], print, print)
     NodeCertificates(directory / "n2", "n2", ["::1"], print, print)
     client = config.resolve(None, None, None, {}, directory / "admin.toml")
@@ -49,9 +49,9 @@ def test_init_creates_node_directories_and_admin_credentials(cert, tmp_path):
 
 def test_init_never_overwrites_a_ca(cert, tmp_path):
     cert("init", "n1=10.0.0.1")
-    before = (tmp_path / "secure/ca.key").read_bytes()
+    before = (tmp_path / "certs/ca.key").read_bytes()
     cert("init", "n1=10.0.0.1", fails="not empty; to add a node: statehousectl cert node")
-    assert (tmp_path / "secure/ca.key").read_bytes() == before
+    assert (tmp_path / "certs/ca.key").read_bytes() == before
 
 
 def test_duplicate_node_is_rejected(cert, tmp_path):
@@ -74,19 +74,19 @@ def test_nodes_and_users_are_added_and_renewed(cert, tmp_path):
     cert("init", "n1=10.0.0.1")
     cert("node", "n4=10.0.0.4")
     cert("user", "ada", "--days", "2")
-    assert "10.0.0.1:50051,10.0.0.4:50051" in (tmp_path / "secure/ada.toml").read_text()
-    files = [tmp_path / "secure" / file for file in ("n1/node.crt", "ada.toml", "admin.toml")]
+    assert "10.0.0.1:50051,10.0.0.4:50051" in (tmp_path / "certs/ada.toml").read_text()
+    files = [tmp_path / "certs" / file for file in ("n1/node.crt", "ada.toml", "admin.toml")]
     before = [file.read_bytes() for file in files]
     assert cert("renew").splitlines() == [
-        "copy secure/n1 to node n1",
-        "copy secure/n4 to node n4",
-        "give secure/ada.toml to ada; keep it secret",
-        "give secure/admin.toml to admin; keep it secret",
+        "copy certs/n1 to node n1",
+        "copy certs/n4 to node n4",
+        "give certs/ada.toml to ada; keep it secret",
+        "give certs/admin.toml to admin; keep it secret",
     ]
     assert all(file.read_bytes() != old for file, old in zip(files, before, strict=True))
-    NodeCertificates(tmp_path / "secure/n1", "n1", ["10.0.0.1"], print, print)
+    NodeCertificates(tmp_path / "certs/n1", "n1", ["10.0.0.1"], print, print)
     cert("renew", "n7", fails="has no n7; it has n1, n4, ada, admin")
-    (tmp_path / "secure/n4/node.crt").unlink()
+    (tmp_path / "certs/n4/node.crt").unlink()
     cert("renew", fails="the hosts of n4 are unknown: reissue it with `cert node n4")
 
 
@@ -98,7 +98,7 @@ def test_certificates_do_not_outlive_the_ca(cert, tmp_path, monkeypatch):
     )
     assert "expire with the CA on 20" in cert("renew")
     expiry_times = {
-        not_after((tmp_path / "secure" / file).read_bytes()) for file in ("ca.crt", "n1/node.crt")
+        not_after((tmp_path / "certs" / file).read_bytes()) for file in ("ca.crt", "n1/node.crt")
     }
     assert len(expiry_times) == 1
 
@@ -106,17 +106,17 @@ def test_certificates_do_not_outlive_the_ca(cert, tmp_path, monkeypatch):
 def test_a_node_and_a_user_of_one_name_are_both_renewed(cert, tmp_path):
     cert("init", "n1=10.0.0.1")
     cert("user", "n1")
-    files = [tmp_path / "secure" / file for file in ("n1/node.crt", "n1.toml")]
+    files = [tmp_path / "certs" / file for file in ("n1/node.crt", "n1.toml")]
     before = [file.read_bytes() for file in files]
     assert cert("renew", "n1").splitlines() == [
-        "copy secure/n1 to node n1",
-        "give secure/n1.toml to n1; keep it secret",
+        "copy certs/n1 to node n1",
+        "give certs/n1.toml to n1; keep it secret",
     ]
     assert all(file.read_bytes() != old for file, old in zip(files, before, strict=True))
 
 
 def test_ca_rotation_works_with_files_distributed_in_any_order(cert, tmp_path):
-    directory = tmp_path / "secure"
+    directory = tmp_path / "certs"
     cert("init", "n1=10.0.0.1", "n2=10.0.0.2")
     cert("rotate-ca", "--finish", fails="no CA rotation is in progress")
     stages = [_nodes(directory, tmp_path / "old")]
@@ -159,14 +159,14 @@ def _nodes(directory, copy):
 )
 def test_invalid_arguments_are_rejected(cert, tmp_path, arguments, reason):
     cert(*arguments, fails=reason)
-    assert not (tmp_path / "secure").exists()
+    assert not (tmp_path / "certs").exists()
 
 
 def test_admin_command_issues_a_new_token(cert, tmp_path):
     cert("init", "n1=10.0.0.1")
-    directory = tmp_path / "secure"
+    directory = tmp_path / "certs"
     before = tomllib.loads((directory / "admin.toml").read_text())["token"]
-    assert "copy secure/n1/first-admin to node n1" in cert("admin")
+    assert "copy certs/n1/first-admin to node n1" in cert("admin")
     token = tomllib.loads((directory / "admin.toml").read_text())["token"]
     assert token != before
     assert (directory / "n1/first-admin").read_text() == sha256(token.encode()).hexdigest()
@@ -197,7 +197,7 @@ def test_rotation_does_not_finish_while_the_node_has_no_leader(cert, monkeypatch
     joining = SimpleNamespace(name="n4", leader_name="", members=())
     monkeypatch.setattr(Cluster, "status", lambda _: joining)
     cert("rotate-ca", "--finish", fails="n4 has no leader")
-    assert CertificateAuthority(Path("secure"), datetime.now(UTC), 90).is_rotating
+    assert CertificateAuthority(Path("certs"), datetime.now(UTC), 90).is_rotating
 
 
 def test_init_reports_the_real_cause_of_a_failed_rename(cert, monkeypatch):

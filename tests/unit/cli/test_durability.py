@@ -25,7 +25,7 @@ def synced(monkeypatch):
     [
         ("dump a -o state.json", "state.json"),
         ("token create ada --file ada.toml", "ada.toml"),
-        ("cert user ada", "secure/ada.toml"),
+        ("cert user ada", "certs/ada.toml"),
     ],
 )
 def test_file_is_synced_before_its_directory(

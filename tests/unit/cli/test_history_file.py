@@ -40,8 +40,8 @@ EVENTS = [
     ),
     _event(
         5,
-        Operation("", None, 1, agent_id="a", mark=LabelChange("here", 3)),
-        Operation("", None, 1, agent_id="a", mark=ForkChange("parent", 2)),
+        Operation("", None, 1, agent_id="a", system_change=LabelChange("here", 3)),
+        Operation("", None, 1, agent_id="a", system_change=ForkChange("parent", 2)),
         stored=(None, None),
     ),
 ]

@@ -137,7 +137,7 @@ def test_retries_are_reported_on_a_terminal():
 
 
 def test_tls_to_a_plaintext_node_gives_a_one_line_error(tmp_path):
-    CertificateAuthority.create(tmp_path / "secure", {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 1)
+    CertificateAuthority.create(tmp_path / "certs", {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 1)
     with socket.create_server(("127.0.0.1", 0)) as plain:
 
         def respond():
@@ -149,7 +149,7 @@ def test_tls_to_a_plaintext_node_gives_a_one_line_error(tmp_path):
 
         threading.Thread(target=respond, daemon=True).start()
         url = f"127.0.0.1:{plain.getsockname()[1]}"
-        command = ["--credentials", tmp_path / "secure/admin.toml", "--url", url, "health"]
+        command = ["--credentials", tmp_path / "certs/admin.toml", "--url", url, "health"]
         result = subprocess.run(
             [sys.executable, "-m", "statehouse.cli", *command],
             capture_output=True,

@@ -28,7 +28,7 @@ def image() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def compose() -> list[dict[str, str]]:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    del services["secure"]
+    del services["certs"]
     assert all(
         name == service["environment"]["STATEHOUSE_NAME"] for name, service in services.items()
     )
@@ -50,7 +50,7 @@ def secure(tmp_path, monkeypatch):
         text = (DEPLOY / file).read_text().replace("\\\n#", "")
         command = re.search(r"statehousectl (cert init .*)", text)[1]
         assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
-        return tmp_path / "secure"
+        return tmp_path / "certs"
 
     return secure
 
@@ -96,7 +96,7 @@ def test_documented_command_creates_the_node_certificates(
     volumes = {volume["name"]: volume for volume in stateful_set["template"]["spec"]["volumes"]}
     mounted = {
         item["path"]
-        for source in volumes["secure"]["projected"]["sources"]
+        for source in volumes["certs"]["projected"]["sources"]
         for item in source["secret"].get("items", ())
     }
     files = ("ca.crt", "node.crt", "node.key")

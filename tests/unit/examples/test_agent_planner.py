@@ -23,7 +23,7 @@ def _played(question, results):
 
 def test_rule_planner_runs_the_steps_in_order():
     results = {
-        "list_files": {"folders": {"a": 2, "b": 1}, "files": 3},
+        "list_files": {"directories": {"a": 2, "b": 1}, "files": 3},
         "count": {"count": 10},
         "calculate": {"value": 20},
     }
@@ -43,28 +43,28 @@ def test_rule_planner_runs_the_steps_in_order():
 
 
 def test_the_same_steps_lead_to_the_same_action():
-    steps = [Step(RulePlanner().next_action(QUESTION, []), {"folders": {"a": 1}, "files": 1})]
+    steps = [Step(RulePlanner().next_action(QUESTION, []), {"directories": {"a": 1}, "files": 1})]
     assert RulePlanner().next_action(QUESTION, steps) == RulePlanner().next_action(QUESTION, steps)
 
 
 def test_directory_without_matching_files_is_answered_immediately():
-    actions = _played(QUESTION, {"list_files": {"folders": {}, "files": 0}})
+    actions = _played(QUESTION, {"list_files": {"directories": {}, "files": 0}})
     assert [action.tool for action in actions] == ["list_files", "final"]
 
 
 def test_remaining_directories_are_counted_in_one_step():
-    folders = {f"f{number:02}": 1 for number in range(30)}
-    actions = _played(QUESTION, {"list_files": {"folders": folders, "files": 30}})
+    directories = {f"f{number:02}": 1 for number in range(30)}
+    actions = _played(QUESTION, {"list_files": {"directories": directories, "files": 30}})
     counted = [
-        f for action in actions if action.tool == "count" for f in action.arguments["folders"]
+        f for action in actions if action.tool == "count" for f in action.arguments["directories"]
     ]
-    assert counted == list(folders)
+    assert counted == list(directories)
 
 
 def test_quoted_text_and_words_are_recognized():
-    listed = {"list_files": {"folders": {"a": 1}, "files": 1}}
+    listed = {"list_files": {"directories": {"a": 1}, "files": 1}}
     assert _played("How often is 'commit_ts' in markdown?", listed)[1].arguments == {
-        "folders": ["a"],
+        "directories": ["a"],
         "suffix": ".md",
         "what": "commit_ts",
     }

@@ -25,12 +25,15 @@ def tools(tmp_path):
 
 
 def test_files_are_listed_by_top_level_directory_without_hidden_files_or_symlinks(tools):
-    assert tools.run("list_files", {"suffix": ".py"}) == {"folders": {".": 1, "src": 2}, "files": 3}
+    assert tools.run("list_files", {"suffix": ".py"}) == {
+        "directories": {".": 1, "src": 2},
+        "files": 3,
+    }
 
 
 @pytest.mark.parametrize(("what", "count"), [("lines", 3), ("words", 4), ("four", 1)])
 def test_lines_words_and_occurrences_are_counted(tools, what, count):
-    arguments = {"folders": ["src"], "suffix": ".py", "what": what}
+    arguments = {"directories": ["src"], "suffix": ".py", "what": what}
     assert tools.run("count", arguments) == {"files": 2, "count": count}
 
 

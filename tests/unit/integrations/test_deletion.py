@@ -53,7 +53,7 @@ def test_delete_agent_erases_and_removes_in_one_commit_including_forks(statehous
     statehouse.put("copy", "summary", "of the secret")
     run(statehouse, delete_agent, "session", erase=True)
     (last,) = statehouse.replay("session", last=1)
-    assert [operation.mark.kind for operation in last.operations] == ["erasure", "removal"]
+    assert [operation.system_change.kind for operation in last.operations] == ["erasure", "removal"]
     assert (statehouse.list_agents(), stored_values(statehouse)) == ([], [])
 
 

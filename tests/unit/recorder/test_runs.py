@@ -73,7 +73,7 @@ def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
         assert program() == first
     assert replay(tmp_path / "trip.json")(program)() == first
     assert desk.calls == ["Rome", "Paris"]
-    assert [(call.kind, call.about["state"]) for call in run.calls] == [
+    assert [(call.kind, call.info["state"]) for call in run.calls] == [
         ("clock", "done"),
         ("random", "done"),
         ("tool", "done"),
@@ -134,7 +134,7 @@ def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
     with pytest.raises(KeyError), record(agent_id, "trip", client=client):
         desk.work("Rome", "Paris", "Oslo")
     failed = Run.load(agent_id, "trip", client)
-    assert (failed.about["state"], failed.about["error"]) == ("failed", "KeyError: 'Paris'")
+    assert (failed.info["state"], failed.info["error"]) == ("failed", "KeyError: 'Paris'")
     with pytest.raises(KeyError, match="Paris"), replay(failed):
         desk.work("Rome", "Paris", "Oslo")
 
@@ -143,7 +143,7 @@ def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
         assert desk.work("Rome", "Paris", "Oslo") == [4, 5, 4]
     assert desk.calls == ["Rome", "Paris", "Paris", "Oslo"]
     complete = Run.load(agent_id, "trip", client)
-    assert "error" not in complete.about
+    assert "error" not in complete.info
     with replay(complete):
         assert desk.work("Rome", "Paris", "Oslo") == [4, 5, 4]
     with fork(complete, 4, f"{agent_id}-b", client=client):
@@ -190,8 +190,8 @@ def test_fork_continues_from_a_call(client, agent_id, desk):
         "Oslo",
         "Bern",
     ]
-    assert again.about["forked_from"] == {"agent_id": agent_id, "run_id": "trip", "call": 3}
-    assert again.about["calls"] == {"tool": 4}
+    assert again.info["forked_from"] == {"agent_id": agent_id, "run_id": "trip", "call": 3}
+    assert again.info["calls"] == {"tool": 4}
     with fork(again, 2, f"{agent_id}-c", client=client):
         desk.work("Rome", "Bonn")
     assert desk.calls[5:] == ["Bonn"]
@@ -226,7 +226,7 @@ def test_killed_run_resumes(server, tmp_path):
     assert run("Paris").stdout.split() == ["Rome", "Paris"]
     with server.client(namespace="killed") as client:
         killed = Run.load("scout", "trip", client)
-    assert [call.about["state"] for call in killed.calls] == ["done"]
+    assert [call.info["state"] for call in killed.calls] == ["done"]
     assert run("nowhere").stdout.split() == ["Paris", "Oslo", "13"]
 
 
@@ -278,7 +278,7 @@ def test_concurrent_runs_are_separate(client, agent_id, desk):
     asyncio.run(main())
     for name in ("a", "bb", "ccc"):
         calls = Run.load(agent_id, name, client).calls
-        assert [call.about["answered"] for call in calls] == [
+        assert [call.info["answered"] for call in calls] == [
             str(len(name)),
             f'{{"city": "{name}", "degrees": {len(name)}}}',
         ]
@@ -317,11 +317,11 @@ def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
             # The same pool also serves an unrelated request.
             Context().run(pool.submit, desk.work, "Oslo").result()
         run = Run.load(agent_id, "trip", client)
-        assert sorted(call.about["asked"] for call in run.calls[1:]) == [
+        assert sorted(call.info["asked"] for call in run.calls[1:]) == [
             '{"city": "Paris"}',
             '{"city": "Rome"}',
         ]
-        assert [call.about.get("within") for call in run.calls] == [None, 1, 1]
+        assert [call.info.get("within") for call in run.calls] == [None, 1, 1]
         with replay(run, serve=["model"]):
             research(pool)
         pool.submit(desk.work, "Bern").result()
@@ -370,7 +370,7 @@ def test_concurrent_calls_are_matched(client, agent_id):
         run = Run.load(agent_id, "trip", client)
         async with replay(run):
             assert await program() == first
-        assert len({call.about["line"] for call in run.calls}) > 1
+        assert len({call.info["line"] for call in run.calls}) > 1
 
     asyncio.run(main())
 
@@ -483,7 +483,7 @@ def test_two_processes_cannot_record_one_run(client, agent_id, desk, caplog, mon
         Context().run(record(agent_id, "trip", client=client)(desk.work), "Rome", "Paris")
         desk.work("Oslo")
     assert "no longer recorded" in caplog.text
-    assert [call.about["asked"] for call in Run.load(agent_id, "trip", client).calls] == [
+    assert [call.info["asked"] for call in Run.load(agent_id, "trip", client).calls] == [
         '{"city": "Rome"}',
         '{"city": "Paris"}',
     ]
@@ -516,7 +516,7 @@ def test_no_response_is_lost_during_an_outage(fresh_cluster, caplog, monkeypatch
         cluster.restart(1)
         recover(left, client)
         assert not left.exists()
-        assert Run.load("scout", "other", client).about["state"] == "done"
+        assert Run.load("scout", "other", client).info["state"] == "done"
 
 
 def test_a_client_closed_during_a_commit_is_not_waited_for(
@@ -584,7 +584,7 @@ def test_prices_are_corrected_afterwards(client, agent_id):
     assert run.cost() == 1.0
     assert run.cost({"m": {"input": 1}}) is None
     corrected = run.correct({"m": {"input": 1e5, "output": 2e5}}, client)
-    assert (corrected.cost(), corrected.about["cost"]) == (2.0, 2.0)
+    assert (corrected.cost(), corrected.info["cost"]) == (2.0, 2.0)
     with pytest.raises(ConflictError):
         run.correct({}, client)
 
@@ -653,7 +653,7 @@ def test_rollback_restores_the_run_and_forks_use_the_new_calls(client, agent_id,
         assert client.get(forked.agent_id, "plan") == "second"
     client.rollback(agent_id, first.commit_ts)
     restored = Run.load(agent_id, "trip", client)
-    assert (restored.about, restored.calls) == (first.about, first.calls)
+    assert (restored.info, restored.calls) == (first.info, first.calls)
 
 
 def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id, desk):

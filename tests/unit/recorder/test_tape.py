@@ -87,7 +87,7 @@ def test_sdk_retries_are_served_the_last_attempt():
 
 
 def test_replay_stops_at_a_call_without_a_response():
-    broken_off = [Call(1, call(1, tool(x=1)).about, tool(x=1).request, None)]
+    broken_off = [Call(1, call(1, tool(x=1)).info, tool(x=1).request, None)]
     with pytest.raises(DivergenceError, match="was interrupted"):
         Tape(broken_off).take(tool(x=1))
 

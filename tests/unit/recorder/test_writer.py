@@ -16,8 +16,8 @@ def test_thousands_of_clock_reads_are_recorded(statehouse):
     with record("scout", "trip", client=statehouse):
         times = [now().isoformat() for _ in range(2100)]
     run = Run.load("scout", "trip", statehouse)
-    assert [call.about["value"] for call in run.calls] == times
-    assert run.about["state"] == "done"
+    assert [call.info["value"] for call in run.calls] == times
+    assert run.info["state"] == "done"
 
 
 def test_decorating_a_generator_is_rejected():
@@ -74,7 +74,7 @@ def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, mon
         for city in ("Rome", "Oslo"):
             look(city)
     run = Run.load("scout", "trip", statehouse)
-    assert ([call.response for call in run.calls], run.about["state"]) == (
+    assert ([call.response for call in run.calls], run.info["state"]) == (
         [{"result": "Rome"}, {"result": "Oslo"}],
         "done",
     )

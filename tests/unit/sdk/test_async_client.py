@@ -60,12 +60,12 @@ class TestConcurrency:
     async def test_concurrent_first_reads_share_one_snapshot(self, client, fake):
         snapshots = iter((7, 8))
 
-        async def get_place(session, place, key, at, **_):
+        async def get_by_address(session, place, key, at, **_):
             served_at = next(snapshots) if at is None else at
             await asyncio.sleep(0)
             return StateResult(1, 1, 1, True, key, served_at=served_at)
 
-        with mock.patch.object(reads, "get_place", get_place):
+        with mock.patch.object(reads, "get_by_address", get_by_address):
             tx = client.begin_transaction()
             results = await asyncio.gather(tx.get_state("a", "x"), tx.get_state("a", "y"))
         assert [result.served_at for result in results] == [7, 7]

@@ -33,7 +33,7 @@ def op_of(client_id, born_at, sequence):
 
 
 def precondition_bytes(namespace, agent_id, key, kind, number):
-    place = commits.place(namespace, agent_id, key)
+    place = commits.key_address(namespace, agent_id, key)
     if kind == "absent":
         return commits.expects_absent(place)
     return getattr(commits, f"expects_{kind}")(place, number)
@@ -51,7 +51,7 @@ def test_encoded_commit_matches_the_protobuf_message(
 ):
     client_id, born_at, sequence, acknowledged = op_id
     fields = [
-        commits.operation(commits.place(namespace, agent_id, key), value)
+        commits.operation(commits.key_address(namespace, agent_id, key), value)
         for namespace, agent_id, key, value in writes
     ]
     fields += [precondition_bytes(*demand) for demand in demands]

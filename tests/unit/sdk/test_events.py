@@ -44,8 +44,8 @@ def test_line_ends_with_actor_and_reason():
     why = Metadata(actor="me", reason="it\nrained", run_id="r1", tool_call_id="t1")
     (line,) = pretty(Operation("k", 1, 1), metadata=why)
     assert line.endswith("v=1  1  me: it\\nrained  run=r1  tool=t1")
-    (line,) = pretty(Operation("", None, 1, mark=LabelChange("then", 5)), metadata=why)
-    assert line.endswith("MARK   label then -> 5  me: it\\nrained  run=r1  tool=t1")
+    (line,) = pretty(Operation("", None, 1, system_change=LabelChange("then", 5)), metadata=why)
+    assert line.endswith("SYSTEM  label then -> 5  me: it\\nrained  run=r1  tool=t1")
 
 
 def test_delete_has_no_summary_and_a_padded_kind():
@@ -143,7 +143,7 @@ def committed(commit_ts, *operations):
 EVENTS = [
     committed(3, Operation("b", 1, 1), Operation("a", {"x": [1.0, None]}, 1)),
     committed(5, Operation("b", 2, 2), Operation("b", 3, 3), Operation("gone", b"\x00", 1)),
-    committed(6, Operation("", None, 1, mark=LabelChange("then", 5))),
+    committed(6, Operation("", None, 1, system_change=LabelChange("then", 5))),
     committed(8, Operation("gone", None, 2, deleted=True), Operation("ü", b"\xff", 1)),
 ]
 
@@ -162,11 +162,11 @@ def test_replay_state_applies_writes_and_deletes():
 @pytest.mark.parametrize(
     ("operation", "keys"),
     [
-        (Operation("", None, 1, mark=RemovalChange()), []),
+        (Operation("", None, 1, system_change=RemovalChange()), []),
         (Operation("b", None, 4, erased=True), ["a", "ü"]),
-        (Operation("", None, 1, mark=ErasureChange(key="b")), ["a", "ü"]),
-        (Operation("", None, 1, mark=ErasureChange(prefix="ü")), ["a", "b"]),
-        (Operation("", None, 1, mark=ErasureChange(before=5)), ["b", "ü"]),
+        (Operation("", None, 1, system_change=ErasureChange(key="b")), ["a", "ü"]),
+        (Operation("", None, 1, system_change=ErasureChange(prefix="ü")), ["a", "b"]),
+        (Operation("", None, 1, system_change=ErasureChange(before=5)), ["b", "ü"]),
     ],
 )
 def test_replay_state_applies_removals_and_erasures(operation, keys):

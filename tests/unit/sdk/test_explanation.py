@@ -61,10 +61,10 @@ def test_a_tree_shows_causes_and_reads_and_each_commit_once():
     assert WHOLE.tree() == [
         "a/goal was set by 9  2023-11-14 22:13:20Z  navigator: shortest\\nway  a/goal v3 = 1",
         "├─ caused by 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2  a/plan v3 = 1",
-        "│  └─ had read a/plan v1 of 5  2023-11-14 22:13:20Z  a/plan v3 = 1",
+        "│  └─ read a/plan v1 of 5  2023-11-14 22:13:20Z  a/plan v3 = 1",
         "├─ caused by 5 (above)",
-        "├─ had read a/plan v2, a/stock v1 of 7  2023-11-14 22:13:20Z  a/plan v3 = 1",
-        "└─ had read a/gone (not there)",
+        "├─ read a/plan v2, a/stock v1 of 7  2023-11-14 22:13:20Z  a/plan v3 = 1",
+        "└─ read a/gone (absent)",
     ]
 
 
@@ -80,7 +80,7 @@ def test_only_the_explained_key_is_shown_as_null():
 def test_omitted_commits_are_reported():
     cut = explained(commit(9, caused_by=(8,)), truncated=True)
     assert cut.tree()[1:] == [
-        "└─ caused by 8 (left out)",
+        "└─ caused by 8 (omitted)",
         "... and earlier commits: set a higher limit to see them",
     ]
 
@@ -125,8 +125,10 @@ def test_system_records_have_their_own_lines():
         CursorChange("mailer", 9),
         CursorChange("mailer", 0, deleted=True),
     ]
-    event = ReplayEvent("t", 9, [Operation("", None, 1, agent_id="a", mark=mark) for mark in marks])
-    assert [line.partition("MARK")[2].strip() for line in format_event_pretty(event)] == [
+    event = ReplayEvent(
+        "t", 9, [Operation("", None, 1, agent_id="a", system_change=mark) for mark in marks]
+    )
+    assert [line.partition("SYSTEM")[2].strip() for line in format_event_pretty(event)] == [
         "label then -> 5",
         "label then deleted",
         "fork of parent at 4",

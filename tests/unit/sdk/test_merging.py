@@ -106,7 +106,7 @@ def test_only_written_keys_have_preconditions(merge_on):
             "merge.base": "t",
             "merge.base_ts": "1",
         }
-        assert [one.key for one in event.operations if one.mark is None] == ["a"]
+        assert [one.key for one in event.operations if one.system_change is None] == ["a"]
 
     merge_on(scenario)
 

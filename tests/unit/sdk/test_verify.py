@@ -139,11 +139,11 @@ WRITTEN = [
         Operation("b", b"\x00", 1, agent_id="a"),
     ],
     [Operation("goal", None, 2, deleted=True, agent_id="a")],
-    [Operation("", None, 1, agent_id="a", mark=LabelChange("före", 2))],
-    [Operation("", None, 1, agent_id="f", mark=ForkChange('pa"rent', 2))],
-    [Operation("", None, 1, mark=CursorChange("c", 3, "a", "p/"))],
-    [Operation("", None, 2, mark=CursorChange("c", 0, deleted=True))],
-    [Operation("", None, 2, agent_id="a", mark=LabelChange("före", 0))],
+    [Operation("", None, 1, agent_id="a", system_change=LabelChange("före", 2))],
+    [Operation("", None, 1, agent_id="f", system_change=ForkChange('pa"rent', 2))],
+    [Operation("", None, 1, system_change=CursorChange("c", 3, "a", "p/"))],
+    [Operation("", None, 2, system_change=CursorChange("c", 0, deleted=True))],
+    [Operation("", None, 2, agent_id="a", system_change=LabelChange("före", 0))],
     [],
 ]
 STORED = {0: (b'{"find":"water"}', b"\x00")}
@@ -151,7 +151,7 @@ STORED = {0: (b'{"find":"water"}', b"\x00")}
 
 def recorded(operation, stored, salt):
     """Return the operation as it appears in the server's log."""
-    mark = operation.mark
+    mark = operation.system_change
     if isinstance(mark, LabelChange):
         mark = system_records.Label(mark.name, mark.commit_ts)
     elif isinstance(mark, ForkChange):
@@ -261,7 +261,7 @@ FORGERIES = {
     "an agent": lambda event: first_operation(event, agent_id="b"),
     "a namespace": lambda event: first_operation(event, namespace="elsewhere"),
     "a delete": lambda event: first_operation(event, deleted=True, value=None),
-    "a mark": lambda event: first_operation(event, mark=LabelChange("x", 1)),
+    "a mark": lambda event: first_operation(event, system_change=LabelChange("x", 1)),
     "an actor": lambda event: replace(event, metadata=replace(event.metadata, actor="y")),
     "free-form strings": lambda event: replace(event, metadata=replace(event.metadata, extra={})),
     "a cause": lambda event: replace(event, metadata=replace(event.metadata, caused_by=(9,))),
@@ -291,10 +291,10 @@ def test_a_forged_event_is_the_first_bad_one(what):
 def test_forged_system_record_is_detected(number):
     events = record()
     changes = {"version": 9} if number == 5 else {}
-    mark = events[number].operations[0].mark
+    mark = events[number].operations[0].system_change
     field = "parent_id" if isinstance(mark, ForkChange) else "name"
     forged = replace(mark, **{field: "other"})
-    events[number] = first_operation(events[number], mark=forged, **changes)
+    events[number] = first_operation(events[number], system_change=forged, **changes)
     assert check_events(events).bad_commit_ts == number + 1
 
 

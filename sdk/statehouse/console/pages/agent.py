@@ -59,8 +59,8 @@ async def _selection(
     if at is not None and at > view.head:
         raise PointOutOfRangeError(f"commit {at} does not exist yet; the latest is {view.head}")
     at = view.head if at is None else at
-    selection, folders = await asyncio.gather(
-        view.selection(agent_id, at), view.folders(agent_id, at, context.text("after"))
+    selection, key_groups = await asyncio.gather(
+        view.selection(agent_id, at), view.key_groups(agent_id, at, context.text("after"))
     )
     event = selection.event if selection else None
     run_id = event.metadata.run_id if event else ""
@@ -68,7 +68,7 @@ async def _selection(
     return {
         "agent_id": agent_id,
         "event_calls": calls_of_event(agent_id, event) if event else [],
-        "folders": folders,
+        "key_groups": key_groups,
         "inputs": await view.inputs(event) if event else [],
         "selection": selection,
         "opened": opened,

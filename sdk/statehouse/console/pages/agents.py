@@ -29,7 +29,7 @@ class Row:
     bars: list[tuple[int, int]]
 
     @property
-    def is_folder(self) -> bool:
+    def is_prefix(self) -> bool:
         """Whether the row stands for several agents."""
         return self.agent.agents > 1
 

@@ -156,7 +156,9 @@ def calls_of_event(agent_id: str, event: ReplayEvent) -> list[Call]:
     calls = [
         _call(agent_id, operation.key, operation.value, event.commit_ts)
         for operation in event.operations
-        if operation.mark is None and not operation.deleted and operation.key.startswith(prefix)
+        if operation.system_change is None
+        and not operation.deleted
+        and operation.key.startswith(prefix)
     ]
     return [call for call in calls if call]
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import FieldChange, NotFoundError, Operation, ReplayEvent, json_diff
-from statehouse.console.queries import Input, folder_of
+from statehouse.console.queries import Input, key_group_of
 from statehouse.console.request_context import RequestContext
 
 ROWS: Final = 14
@@ -35,7 +35,7 @@ async def show(context: RequestContext) -> Response:
             f"no commit near this one wrote a key of {agent_id}; choose one that did"
         )
     first = _written(latest[-1])[0]
-    name = context.text("key") or folder_of(first.key) or first.key
+    name = context.text("key") or key_group_of(first.key) or first.key
     events = await view.events(
         agent_id, end_ts=at, last=EVENTS_SEARCHED, prefix=name, with_reads=True
     )
@@ -61,7 +61,7 @@ async def show(context: RequestContext) -> Response:
 
 
 def _written(event: ReplayEvent) -> list[Operation]:
-    return [operation for operation in event.operations if operation.mark is None]
+    return [operation for operation in event.operations if operation.system_change is None]
 
 
 def _is_in(key: str, name: str) -> bool:
@@ -101,7 +101,7 @@ def rows(commits: Sequence[tuple[ReplayEvent, Operation, Sequence[Input]]]) -> l
     for event, outcome, inputs in commits:
         cells: dict[str, Cell] = {}
         for read_input in inputs:
-            name = folder_of(read_input.read.key) or read_input.read.key
+            name = key_group_of(read_input.read.key) or read_input.read.key
             if name in cells:
                 cells[name].more += 1
             else:

@@ -11,8 +11,8 @@ from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse.integrations.errors import LostValueError
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.langgraph_tables import SaverTables
-from statehouse.integrations.langgraph import writing
-from statehouse.integrations.langgraph.reading import StoredWrite, read_channels, stored_writes
+from statehouse.integrations.langgraph import writer
+from statehouse.integrations.langgraph.reader import StoredWrite, read_channels, stored_writes
 from statehouse.integrations.langgraph.records import (
     CHECKPOINTS,
     GraphKeys,
@@ -67,7 +67,7 @@ class _ThreadCopier:
         self._client = client
         self._source = source
         self._is_continued = is_continued
-        self._states: dict[GraphKeys, writing.GraphState] = {}
+        self._states: dict[GraphKeys, writer.GraphState] = {}
 
     async def copy(self, graph: GraphKeys, checkpoint_id: str, counts: Counts) -> bool:
         """Copy a checkpoint and its writes. Return False if the thread must not be written.
@@ -93,7 +93,7 @@ class _ThreadCopier:
             counts.present += not is_missing and stored == writes
         return True
 
-    async def _is_stored(self, graph: GraphKeys, checkpoint: writing.Checkpoint) -> bool:
+    async def _is_stored(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> bool:
         """Whether Statehouse has the checkpoint; ValueError if it has it with other content."""
         key = graph.checkpoint(checkpoint.content["id"])
         record: Any = await self._client.get_state(graph.thread, key)
@@ -110,13 +110,13 @@ class _ThreadCopier:
             )
         return True
 
-    async def _put(self, graph: GraphKeys, checkpoint: writing.Checkpoint) -> None:
+    async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
         # `delete_for_runs` finds checkpoints by the run id of their commits.
         begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
         while True:
             state = self._states.pop(graph, None)
             with suppress(ConflictError):
-                _, self._states[graph] = await writing.put(
+                _, self._states[graph] = await writer.put(
                     self._client, _CODEC, begin, graph, state, checkpoint
                 )
                 break
@@ -129,7 +129,7 @@ class _ThreadCopier:
         for (path, task), group in groupby(writes, key=lambda write: (write.path, write.task)):
             prefix = f"{graph.writes(checkpoint_id)}{quoted(task)}/"
             numbered = [(write.idx, write.channel, write.value) for write in group]
-            await writing.put_writes(_CODEC, self._begin, graph.thread, prefix, numbered, path)
+            await writer.put_writes(_CODEC, self._begin, graph.thread, prefix, numbered, path)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
 

@@ -20,9 +20,9 @@ import msgspec
 from langgraph.checkpoint.serde.types import TASKS
 
 from statehouse.integrations.importers.database import Database
-from statehouse.integrations.langgraph.reading import StoredWrite
+from statehouse.integrations.langgraph.reader import StoredWrite
 from statehouse.integrations.langgraph.records import WHOLE_CHECKPOINT, GraphKeys, Serialized
-from statehouse.integrations.langgraph.writing import Checkpoint
+from statehouse.integrations.langgraph.writer import Checkpoint
 
 _SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_IN_A_CHANNEL: Final = 4

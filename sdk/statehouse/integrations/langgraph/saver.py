@@ -36,8 +36,8 @@ from statehouse import (
 )
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
 from statehouse.integrations.errors import LostValueError
-from statehouse.integrations.langgraph import deleting, transcripts, writing
-from statehouse.integrations.langgraph.reading import (
+from statehouse.integrations.langgraph import deletion, transcripts, writer
+from statehouse.integrations.langgraph.reader import (
     checkpoint_of,
     delta_history,
     find,
@@ -54,7 +54,7 @@ from statehouse.integrations.langgraph.records import (
     quoted,
 )
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
-from statehouse.integrations.langgraph.writing import GraphState
+from statehouse.integrations.langgraph.writer import GraphState
 
 Config = dict[str, Any]
 
@@ -162,7 +162,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        new = writing.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
+        new = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
 
         def begin() -> AsyncTransaction:
             reason = f"{full_metadata.get('source', '')} step {full_metadata.get('step', '')}"
@@ -175,7 +175,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
             try:
-                tx, state = await writing.put(client, self.codec, begin, graph, state, new)
+                tx, state = await writer.put(client, self.codec, begin, graph, state, new)
                 break
             except ConflictError:
                 self._states.pop(graph, None)
@@ -198,7 +198,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             (WRITES_IDX_MAP.get(channel, idx), channel, value)
             for idx, (channel, value) in enumerate(writes)
         ]
-        tx = await writing.put_writes(self.codec, begin, graph.thread, prefix, numbered, task_path)
+        tx = await writer.put_writes(self.codec, begin, graph.thread, prefix, numbered, task_path)
         if tx is not None:
             await self._save_head(client, tx)
 
@@ -241,7 +241,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         versions = records[0].value["channel_versions"]
         current = {name: (versions.get(name), value) for name, (value, _) in values.items()}
         checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
-        referenced = writing.keys_of(graph, current)
+        referenced = writer.keys_of(graph, current)
         deltas = set(delta_channels(checkpoint.metadata)).difference(values)
         delta_prefixes = tuple(f"{graph.channel(name)}/" for name in deltas)
         keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
@@ -258,16 +258,16 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         await check_thread_id(client, thread)
         # Removing the agent would release this saver's own claim.
         is_held = self._claim is not None and self._claim.agent_id == thread
-        delete = deleting.delete_thread_keys if is_held else deleting.delete_thread
+        delete = deletion.delete_thread_keys if is_held else deletion.delete_thread
         # Unlike an erasure, the deletion is rejected while another client holds a claim.
         await delete(client, self._begin, thread)
         if self._erase_on_delete:
-            await deleting.erase_thread(client, thread)
+            await deletion.erase_thread(client, thread)
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
         """The asyncio version of `delete_for_runs`."""
         erase = self._erase_on_delete
-        await deleting.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
+        await deletion.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
         """The asyncio version of `copy_thread`."""
@@ -290,7 +290,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             else:
                 await check_thread_id(client, thread_id)
                 erase = self._erase_on_delete
-                await deleting.prune(client, self.codec, self._begin, thread_id, erase)
+                await deletion.prune(client, self.codec, self._begin, thread_id, erase)
 
     # -- BaseCheckpointSaver interface ----------------------------------------------------------
 

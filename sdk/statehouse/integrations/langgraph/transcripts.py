@@ -21,7 +21,7 @@ from langgraph.checkpoint.serde.types import (
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse.integrations.errors import LostValueError
 from statehouse.integrations.langgraph.chunks import chunk_keys
-from statehouse.integrations.langgraph.reading import read_channels
+from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import Codec, GraphKeys, Packed, unpack_records
 
 

@@ -6,7 +6,7 @@ import signal
 # Exit quietly on Ctrl-C during imports: KeyboardInterrupt would print a traceback or be swallowed.
 _previous_handler = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 
-from statehouse.integrations.mcp_server.program import main  # noqa: E402  # the handler is set above
+from statehouse.integrations.mcp_server.cli import main  # noqa: E402  # the handler is set above
 
 signal.signal(signal.SIGINT, _previous_handler)
 

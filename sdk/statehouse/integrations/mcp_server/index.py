@@ -103,7 +103,9 @@ class NameIndex:
             return False
         operations = [operation for event in events[1:] for operation in event.operations]
         # A system record, such as an erasure or a removal, changes keys without listing them.
-        if any(item.mark is not None or item.erased or item.trimmed for item in operations):
+        if any(
+            item.system_change is not None or item.erased or item.trimmed for item in operations
+        ):
             return False
         self._apply(operations)
         self._last_event = events[-1]

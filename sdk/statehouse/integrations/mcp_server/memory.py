@@ -64,12 +64,12 @@ class Memory:
         return [self.remember, self.recall, self.forget, self.history, self.undo]
 
     async def remember(
-        self, key: str, value: Any, reason: str = "", ttl_s: float | None = None
+        self, key: str, value: Any, reason: str = "", ttl_seconds: float | None = None
     ) -> dict[str, Any]:
         """Store one fact under a key such as user/name. History keeps the value it replaces.
 
-        A key that ends with "/", such as trips/, appends a new entry under that prefix. ttl_s:
-        delete the fact after this many seconds.
+        A key that ends with "/", such as trips/, appends a new entry under that prefix.
+        ttl_seconds: delete the fact after this many seconds.
         """
         if not key:
             raise InvalidRequestError("the key is empty, so nothing was stored; name the fact")
@@ -79,7 +79,7 @@ class Memory:
         async def write(tx: AsyncTransaction) -> AsyncTransaction:
             holders, target = await self._holders(tx, key)
             fact = {"key": key, "value": value, "reason": reason}
-            tx.write(self._agent_id, target, fact, ttl=ttl_s)
+            tx.write(self._agent_id, target, fact, ttl=ttl_seconds)
             for holder in holders:
                 if holder != target:
                     tx.delete(self._agent_id, holder)
@@ -251,9 +251,11 @@ def _name(operation: Operation) -> str:
 def _changes(event: ReplayEvent) -> list[dict[str, Any]]:
     """Summarize an event. Raw keys are omitted, because those of earlier releases are content."""
     system_changes = [
-        {"mark": item.mark.kind} for item in event.operations if item.mark is not None
+        {"system_change": item.system_change.kind}
+        for item in event.operations
+        if item.system_change is not None
     ]
-    last = {item.key: item for item in event.operations if item.mark is None}
+    last = {item.key: item for item in event.operations if item.system_change is None}
     deleted: dict[str, bool] = {}
     for operation in last.values():
         if name := _name(operation):

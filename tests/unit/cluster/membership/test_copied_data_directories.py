@@ -32,7 +32,7 @@ def test_restored_copy_stops_with_safe_advice(
     cluster: Cluster, tmp_path: Path, while_running: bool
 ) -> None:
     name = follower(cluster)
-    data, copy = cluster.folder / name, tmp_path / "copy"
+    data, copy = cluster.directory / name, tmp_path / "copy"
     state = data / "state" / "words.json"
     eventually(
         lambda: state.exists() and WordList(state).words == ["first"], what="the state on disk"
@@ -69,15 +69,15 @@ def test_restored_copy_stops_with_safe_advice(
 
 def restore(cluster: Cluster, name: str, copy: Path) -> Node:
     """Replace a stopped node's data directory with the copy, and start it."""
-    shutil.rmtree(cluster.folder / name)
-    shutil.copytree(copy, cluster.folder / name)
+    shutil.rmtree(cluster.directory / name)
+    shutil.copytree(copy, cluster.directory / name)
     return cluster.start(name)
 
 
 def test_copy_of_leader_is_detected_by_missing_entries(cluster: Cluster, tmp_path: Path) -> None:
     leader = cluster.leader()
     name, copy = leader.name, tmp_path / "copy"
-    shutil.copytree(cluster.folder / name, copy)
+    shutil.copytree(cluster.directory / name, copy)
     for number in range(5):
         cluster.commit(f"acknowledged{number}")
     others = [node.machine for node in cluster.nodes.values() if node is not leader]
@@ -93,7 +93,7 @@ def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) 
     cluster = Cluster(tmp_path / "nodes", 1)
     cluster.commit("first")
     cluster.kill("n1")
-    shutil.copytree(cluster.folder / "n1", tmp_path / "copy")
+    shutil.copytree(cluster.directory / "n1", tmp_path / "copy")
     cluster.start("n1")
     for name in ("n2", "n3"):
         joiner = cluster.join(name)
@@ -115,7 +115,7 @@ def test_second_process_is_rejected_and_logged_on_both_sides(
 ) -> None:
     name = follower(cluster)
     cluster.kill(name)
-    shutil.copytree(cluster.folder / name, tmp_path / "elsewhere" / name)
+    shutil.copytree(cluster.directory / name, tmp_path / "elsewhere" / name)
     cluster.start(name)
     cluster.settle()
     second = Node(tmp_path / "elsewhere", name, {**cluster.peers, name: free_addresses(1)[0]})

@@ -21,7 +21,7 @@ def ca(tmp_path: Path) -> Authority:
 
 def other_ca(ca: Authority) -> Path:
     directory = ca.store("n1", ca.make("node/n1"))
-    (directory / "ca.crt").write_bytes(Authority(ca.folder).pair.certificate)
+    (directory / "ca.crt").write_bytes(Authority(ca.directory).pair.certificate)
     return directory
 
 
@@ -38,7 +38,7 @@ def readable_key(ca: Authority) -> Path:
 
 
 INVALID_FILES = {
-    "missing": (lambda ca: ca.folder / "n9", "No such file.*statehousectl cert"),
+    "missing": (lambda ca: ca.directory / "n9", "No such file.*statehousectl cert"),
     "another node's": (lambda ca: ca.store("n1", ca.make("node/n2")), "this node is n1"),
     "a user's": (lambda ca: ca.store("n1", ca.make("user/n1")), "this node is n1"),
     "expired": (

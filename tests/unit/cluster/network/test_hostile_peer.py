@@ -80,7 +80,7 @@ def test_no_message_from_a_member_stops_a_node(cluster: Cluster) -> None:
     leader = cluster.leader().name
     hostile_name, follower = sorted(set(cluster.nodes) - {leader})
     cluster.kill(hostile_name)
-    hostile = HostileMember(cluster.folder, hostile_name, cluster.peers[hostile_name])
+    hostile = HostileMember(cluster.directory, hostile_name, cluster.peers[hostile_name])
     sent = set()
     for victim in (leader, follower):
         address = cluster.peers[victim]

@@ -130,11 +130,11 @@ def test_open_link_closes_when_its_ca_is_removed(
     monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
     a, b = make("a"), make("b")
     linked(a, b)
-    successor = Authority(ca.folder)
+    successor = Authority(ca.directory)
 
     def trust(node: str, *cas: Authority) -> None:
         certificates = b"".join(trusted.pair.certificate for trusted in cas)
-        (ca.folder / node / "ca.crt").write_bytes(certificates)
+        (ca.directory / node / "ca.crt").write_bytes(certificates)
 
     def reload(*peers: Peer) -> None:
         for peer in peers:

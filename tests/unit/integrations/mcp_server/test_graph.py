@@ -7,7 +7,7 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from statehouse.integrations.mcp_server import program
+from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.testing import Server
@@ -104,7 +104,7 @@ def test_the_file_of_the_reference_server_is_imported(
     file.write_text("\n".join(map(json.dumps, [*lines, {"type": "relation", **LIVES}])) + "\n")
     monkeypatch.setenv("STATEHOUSE_URL", server.url)
     arguments = ["--agent", agent_id, "--import", str(file)]
-    first, again = (CliRunner().invoke(program.main, arguments).output for _ in range(2))
+    first, again = (CliRunner().invoke(cli.main, arguments).output for _ in range(2))
     assert first.startswith("1204 entities and 2 relations")
     assert again.startswith("0 entities and 0 relations")
     graph = with_graph(lambda graph: graph.read_graph())
@@ -209,7 +209,7 @@ def test_duplicate_entity_from_a_merge_has_all_observations(statehouse):
 def run_import(tmp_path, *entities):
     file = tmp_path / "memory.jsonl"
     file.write_text("\n".join(json.dumps({"type": "entity", **entity}) for entity in entities))
-    return CliRunner().invoke(program.main, ["--import", str(file)])
+    return CliRunner().invoke(cli.main, ["--import", str(file)])
 
 
 def test_import_keeps_the_observations_and_fields_of_every_line(statehouse, tmp_path):

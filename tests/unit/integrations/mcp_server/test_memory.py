@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
-from statehouse.integrations.mcp_server import program
+from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory, point
 from statehouse.testing import Server
 
@@ -234,7 +234,7 @@ def test_a_point_is_a_change_a_time_or_a_label():
 
 def test_missing_mcp_package_reports_the_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "mcp", None)
-    result = CliRunner().invoke(program.main, [])
+    result = CliRunner().invoke(cli.main, [])
     assert result.exit_code == 1
     assert result.output.startswith("Error: this feature requires the 'mcp' extra")
     assert result.output.endswith('pip install "./sdk[mcp]"\n')

@@ -125,8 +125,8 @@ def _skipped_tables(database: Database, remaining: set[str]) -> Iterator[str]:
 
 def _report(noun: str, counts: Counts) -> bool:
     """Print the counts, and return whether everything was copied."""
-    expired = f", {counts.expired} had expired" if counts.expired else ""
-    click.echo(f"{counts.new} {noun} are new, {counts.present} were there already{expired}")
+    expired = f", {counts.expired} expired" if counts.expired else ""
+    click.echo(f"{counts.new} {noun} imported, {counts.present} already present{expired}")
     for message in counts.skipped:
         click.echo(message, err=True)
     return not counts.skipped

@@ -16,8 +16,8 @@ from statehouse import (
 )
 from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.deletion import remove_if_empty
-from statehouse.integrations.langgraph.erasing import check_no_copies, copies_of, erase_deleted
-from statehouse.integrations.langgraph.reading import ancestors
+from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
+from statehouse.integrations.langgraph.reader import ancestors
 from statehouse.integrations.langgraph.records import (
     CHANNELS,
     CHECKPOINTS,
@@ -90,7 +90,7 @@ async def delete_for_runs(
         keys: dict[str, set[str]] = {}
         async for event in client.replay(run_id=run_id, prefix=CHECKPOINTS):
             for operation in event.operations:
-                if operation.mark is None:
+                if operation.system_change is None:
                     keys.setdefault(operation.agent_id, set()).add(operation.key)
         for thread, run_keys in keys.items():
             # This verified read also covers the thread's events, which the replay did not verify.

@@ -123,7 +123,7 @@ def _run(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool)
 
     imported = asyncio.run(load(file))
     click.echo(
-        f"{imported.entities} entities and {imported.relations} relations are new in {agent_id};"
+        f"{imported.entities} entities and {imported.relations} relations imported into {agent_id};"
         f" {imported.observations} observations were added to existing entities"
     )
     for message in imported.skipped:

@@ -26,8 +26,8 @@ from statehouse import (
 from statehouse.integrations.batching import batches
 from statehouse.integrations.deletion import erase_values
 from statehouse.integrations.errors import LostValueError
-from statehouse.integrations.langgraph import transcripts, writing
-from statehouse.integrations.langgraph.reading import load_channel, read_channels
+from statehouse.integrations.langgraph import transcripts, writer
+from statehouse.integrations.langgraph.reader import load_channel, read_channels
 from statehouse.integrations.langgraph.records import (
     CHANNELS,
     CHECKPOINTS,
@@ -40,7 +40,7 @@ from statehouse.integrations.langgraph.records import (
     RawCodec,
     as_json,
 )
-from statehouse.integrations.langgraph.writing import GraphState
+from statehouse.integrations.langgraph.writer import GraphState
 
 Begin = Callable[..., AsyncTransaction]
 
@@ -145,10 +145,10 @@ async def _rewrite(
         values = await _readable_values(client, codec, graph, record)
         lost = tuple(name for name in stored if name not in values)
         content["channel_values"] = values
-        checkpoint = writing.Checkpoint(content, metadata, parent_id, values, lost)
+        checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost)
         unchanged = partial(_begin_unchanged, begin, graph.thread, record)
         try:
-            _, state = await writing.put(client, codec, unchanged, graph, state, checkpoint)
+            _, state = await writer.put(client, codec, unchanged, graph, state, checkpoint)
             break
         except ConflictError:
             state = None
