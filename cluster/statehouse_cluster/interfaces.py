@@ -1,7 +1,5 @@
 """Types shared between the consensus layer and the rest of the node."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

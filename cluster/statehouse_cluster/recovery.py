@@ -5,8 +5,6 @@ legitimate exception is a crash between installing a snapshot and resetting the 
 file, written before the installation, distinguishes that case from corruption.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

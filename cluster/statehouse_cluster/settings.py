@@ -1,7 +1,5 @@
 """Configuration of the consensus layer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

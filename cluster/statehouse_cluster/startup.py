@@ -3,8 +3,6 @@
 Runs on the Raft thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Client-side verification of events against the hash chain."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from hashlib import sha256

@@ -4,8 +4,6 @@ One CA signs all certificates of a cluster; its key stays with the operator. A c
 owner in a URI subject alternative name: statehouse://node/NAME or statehouse://user/NAME.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta

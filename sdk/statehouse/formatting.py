@@ -1,7 +1,5 @@
 """Human-readable formatting of values and timestamps."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from typing import Final

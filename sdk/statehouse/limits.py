@@ -3,8 +3,6 @@
 The SDK never imports the server, so the values are repeated here and a test compares them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 NAME_BYTES_MAX: Final = 1024

@@ -8,8 +8,6 @@ Layouts are recognized by name alone. That covers data of earlier releases, need
 permission, and works in applications that do not have the framework installed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

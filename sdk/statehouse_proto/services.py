@@ -3,8 +3,6 @@
 Clients build their callables from this and servers their handlers, in place of generated stubs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from typing import Any

@@ -3,8 +3,6 @@
 See https://protobuf.dev/programming-guides/encoding/#varints.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 

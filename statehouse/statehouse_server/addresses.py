@@ -1,7 +1,5 @@
 """Parsing and classification of host:port addresses. IPv6 hosts are written in brackets."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import NamedTuple
 

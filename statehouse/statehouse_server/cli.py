@@ -1,7 +1,5 @@
 """The options of `statehoused`, and its disaster recovery commands `recover` and `restore`."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -11,8 +11,6 @@ Exit codes:
 For 1 and 75, the reason is printed to stderr on one line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ The formats are `text` (time level message key=value ...) and `json`. Names and 
 untrusted input, so line breaks and terminal control characters are escaped.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Process-wide setup: umask, file descriptor limit, interpreter tuning, memory and the clock."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -1,7 +1,5 @@
 """A node's lifecycle phases and the status it reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum

@@ -3,8 +3,6 @@
 Only for jobs that write no state. If one that does fails, the node stops: see `start_work`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -6,8 +6,6 @@ simulated disk that loses unsynced data and injects errors.
 A failed sync is never retried: afterwards it is unknown which bytes reached the disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -8,8 +8,6 @@ The directory is synced before its entries are trusted. If the previous process 
 exist only in the page cache, and this process's votes and acknowledgements will depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple

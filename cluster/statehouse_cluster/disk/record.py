@@ -3,8 +3,6 @@
 No I/O. The journal's exceptions are defined here too.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import Enum
 from pathlib import Path

@@ -5,8 +5,6 @@ repeats both. A new segment is written to a temporary file and renamed once it i
 crash never leaves a segment with an invalid header. Checks across segments are in opening.py.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from array import array

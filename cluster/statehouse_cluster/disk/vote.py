@@ -4,8 +4,6 @@ A node that lost its vote could vote twice in one term and elect two leaders. Th
 replaced atomically and durably, and an unreadable file is treated as corruption, not as "no vote".
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from typing import NamedTuple

@@ -6,8 +6,6 @@ membership before `bootstrap_cluster` returns. One thread makes the decisions an
 send the probes, so nodes that probe each other cannot deadlock.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -22,8 +22,6 @@ longer exists: no cluster is formed, and the error explains how to start over.
 bootstrap.py drives this protocol.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Runs on the caller's thread and accesses Raft through `Consensus.call`. If leade
 the process, the new node keeps its state and can be added again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

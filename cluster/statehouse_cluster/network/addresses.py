@@ -4,8 +4,6 @@ The system resolver blocks, so `Resolver` calls it on another thread and deliver
 polling thread.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Loads a node's certificates, and reloads them when the files change."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import ssl

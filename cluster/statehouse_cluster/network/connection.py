@@ -4,8 +4,6 @@ Data that cannot be written immediately waits in a bounded send queue until the 
 `send` never invokes a callback: a write error is reported by the next poll.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ connection closes its previous one, so a delayed frame from the old connection i
 The `admit` callback decides who may connect.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

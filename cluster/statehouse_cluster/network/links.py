@@ -7,8 +7,6 @@ peer's connections, but the old one is closed before the first frame of the new 
 The message format is defined in wire.py.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping
 from random import Random

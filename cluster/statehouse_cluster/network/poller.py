@@ -6,8 +6,6 @@ subscription that has an event in the same batch, that stale event is dropped, e
 descriptor number has been reused.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import threading

@@ -5,8 +5,6 @@ handshake costs a millisecond or more of CPU time and lasts as long as the peer 
 on its own thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

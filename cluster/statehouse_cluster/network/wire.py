@@ -7,8 +7,6 @@ with pysyncobj's keys. The only Raft rule enforced here is that the entries in a
 consecutive. The handshake is defined in handshake.py.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Reads a leader's checkpoint as a single byte stream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

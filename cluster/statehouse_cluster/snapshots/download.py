@@ -5,8 +5,6 @@ verified on arrival and synced before its connection is closed, so the next conn
 that offset without rereading anything.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ the contents of its files in order, starting at the requested offset. Everything
 checksummed frames of network/wire.py, so data corrupted in transit never reaches a file.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, TypeVar
 

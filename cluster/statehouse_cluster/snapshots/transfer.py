@@ -14,8 +14,6 @@ download. A follower that cannot store the snapshot reports why. It then gets no
 and does not prevent log compaction during that time.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads and changes users and roles."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

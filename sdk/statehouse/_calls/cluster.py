@@ -1,7 +1,5 @@
 """Reads the status of the cluster and changes its members."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator, Collection, Iterable
 from contextlib import aclosing, suppress

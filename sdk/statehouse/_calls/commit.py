@@ -1,7 +1,5 @@
 """Sends a commit until its outcome is known."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

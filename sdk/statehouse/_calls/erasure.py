@@ -1,7 +1,5 @@
 """Erases values, and finds the copies that an erasure leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Waits until every member has removed erased values from its disk, and reports the progress."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Creates forks."""
 
-from __future__ import annotations
-
 from statehouse._calls import history
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session

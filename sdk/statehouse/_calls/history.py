@@ -1,7 +1,5 @@
 """Reads history: points, versions, diffs, provenance, activity and proofs."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import AsyncGenerator, Iterable

@@ -1,7 +1,5 @@
 """Sets and deletes labels."""
 
-from __future__ import annotations
-
 from statehouse import errors
 from statehouse._calls import history
 from statehouse._calls.transaction import BaseTransaction, committed

@@ -1,7 +1,5 @@
 """Acquires, renews, releases and revokes leases."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Merges one agent into another."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing

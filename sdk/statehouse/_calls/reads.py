@@ -1,7 +1,5 @@
 """Reads keys, lists and scans at one commit_ts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Streams events in order, without gaps or duplicates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Lists and previews retention rules, and removes agents."""
 
-from __future__ import annotations
-
 from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse._calls import reads

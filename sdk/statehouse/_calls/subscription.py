@@ -1,7 +1,5 @@
 """Moves the cursor of a subscription."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Self
 

@@ -4,8 +4,6 @@ Commits use optimistic concurrency control (Kung and Robinson, 1981): every key 
 read is sent as a precondition, which the state machine validates when it applies the commit.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

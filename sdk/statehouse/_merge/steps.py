@@ -1,7 +1,5 @@
 """Plans the commits of a merge, and the labels that record what was merged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest
 from typing import Final, NamedTuple

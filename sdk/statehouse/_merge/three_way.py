@@ -1,7 +1,5 @@
 """Merges two agents key by key against their merge bases."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping

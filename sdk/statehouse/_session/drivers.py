@@ -1,7 +1,5 @@
 """Runs the SDK's coroutines, either in the caller's thread or on an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

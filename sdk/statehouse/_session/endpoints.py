@@ -1,7 +1,5 @@
 """Chooses the next node to call. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

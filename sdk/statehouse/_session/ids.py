@@ -1,7 +1,5 @@
 """Op ids: the idempotency keys that let the cluster execute each commit at most once."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """The retry policy. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import Final

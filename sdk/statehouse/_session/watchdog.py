@@ -1,7 +1,5 @@
 """Renews leases from a thread while the event loop that should renew them is blocked."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator

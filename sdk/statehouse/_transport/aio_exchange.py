@@ -1,7 +1,5 @@
 """Multiplexes the calls of many asyncio tasks to one node over one stream."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

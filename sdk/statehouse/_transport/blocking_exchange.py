@@ -1,7 +1,5 @@
 """Multiplexes the calls of many threads to one node over one stream."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The gRPC channels of a client, and single attempts of calls on them."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """The failure of a single attempt of a call."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from statehouse.errors import StatehouseError

@@ -1,7 +1,5 @@
 """Prevents the use of gRPC in a process that was forked while a client was open."""
 
-from __future__ import annotations
-
 import os
 import time
 import weakref

@@ -1,7 +1,5 @@
 """The framing of an exchange: one stream that multiplexes many calls to a node."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import grpc

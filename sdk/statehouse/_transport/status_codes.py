@@ -1,7 +1,5 @@
 """Maps the server's error reasons and gRPC status codes to SDK errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Encodes a CommitRequest incrementally, as operations are added to a transaction."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from statehouse_proto.v2 import state_pb2 as state

@@ -1,7 +1,5 @@
 """Converts protobuf responses to the public models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """Validates the user's arguments and builds requests from them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta

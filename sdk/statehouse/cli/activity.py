@@ -1,7 +1,5 @@
 """The `recent-agents`, `recent-runs` and `activity` commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `console` command."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import webbrowser

@@ -1,7 +1,5 @@
 """The `doctor` command: detects a conflict with the v1 client, which has the same import name."""
 
-from __future__ import annotations
-
 import platform
 from importlib import metadata, util
 

@@ -7,8 +7,6 @@ the commit_ts of the snapshot. `--history` uses the format in history_file.py in
 key's version at the start of the load, so concurrent writes are never overwritten.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

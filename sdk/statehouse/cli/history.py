@@ -1,7 +1,5 @@
 """The `history`, `blame`, `explain`, `diff` and `label` commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

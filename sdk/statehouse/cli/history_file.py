@@ -5,8 +5,6 @@ holds the event count, so that truncation is detected. A value's stored bytes ar
 they differ from this client's encoding of the value.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

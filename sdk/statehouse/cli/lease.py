@@ -1,7 +1,5 @@
 """The `lease` commands."""
 
-from __future__ import annotations
-
 import click
 
 from statehouse.cli.settings import Settings, command, reason_option

@@ -3,8 +3,6 @@
 Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted; 141 broken pipe.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

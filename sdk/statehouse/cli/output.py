@@ -4,8 +4,6 @@ Control characters in data from the cluster are escaped, in JSON too, so that st
 inject terminal escape sequences or bidirectional overrides.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

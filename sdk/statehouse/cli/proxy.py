@@ -1,7 +1,5 @@
 """The `proxy` command: a local plaintext endpoint for clients without TLS support."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

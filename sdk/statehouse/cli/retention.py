@@ -1,7 +1,5 @@
 """The `retention`, `erase` and `remove-agent` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

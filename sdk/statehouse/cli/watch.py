@@ -1,7 +1,5 @@
 """The `watch` and `cursor` commands."""
 
-from __future__ import annotations
-
 import sys
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The ASGI application: routes, error pages and security headers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

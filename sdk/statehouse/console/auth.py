@@ -4,8 +4,6 @@ The token is first passed in the URL that the console prints, and then in a cook
 prevents DNS rebinding; checking `Origin` prevents cross-site form submissions.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Format values, times and sizes as HTML. All text is escaped. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

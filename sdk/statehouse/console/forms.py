@@ -1,7 +1,5 @@
 """Shared handling of the forms that write."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 from urllib.parse import parse_qsl

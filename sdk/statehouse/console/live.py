@@ -5,8 +5,6 @@ message tells the browser that the watch has started. `moved_since` covers the g
 rendering a page and that message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

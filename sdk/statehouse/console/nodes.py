@@ -1,7 +1,5 @@
 """Poll the status of all nodes, once on behalf of all browsers."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Reduce an explanation to a short list: two levels deep, each commit expanded once. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -3,8 +3,6 @@
 All reads are stale reads, so any node can serve them, even without a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

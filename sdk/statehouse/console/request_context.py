@@ -1,7 +1,5 @@
 """Per-request state: query parameters, links and template rendering."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Run the console: an HTTP server that is also a client of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

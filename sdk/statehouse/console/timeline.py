@@ -1,7 +1,5 @@
 """Lay out an agent's history as a timeline of columns, with idle periods collapsed. No I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass

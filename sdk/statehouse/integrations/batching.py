@@ -1,7 +1,5 @@
 """Splits large writes into transactions, and appends items of any size to lists."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

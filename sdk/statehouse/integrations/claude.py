@@ -10,8 +10,6 @@ The agent is named `claude/<project>/<session>`. Its keys:
     summary                    what the SDK shows in session lists; updated with each main entry
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ A value is unreadable as soon as its erasure commits. Each member then removes i
 background. A delete does not wait for that, because one member that is down would block it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from secrets import token_hex

@@ -14,8 +14,6 @@ A session's revision is the commit_ts of its `session` key, which every event re
 object carries the revision that it was read at, in the attribute that ADK's database service uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

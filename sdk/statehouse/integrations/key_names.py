@@ -8,8 +8,6 @@ An erasure with `before=` removes the secret, which is the oldest value, and lea
 To keep those readable, each bytes entry starts with a copy of the secret.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Sequence
 from secrets import token_bytes

@@ -1,7 +1,5 @@
 """Recently active agents and runs, and event counts over time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Cluster status, membership and backup metadata."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

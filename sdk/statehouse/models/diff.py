@@ -1,7 +1,5 @@
 """Differences between two values or two states."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Events: a transaction's operations, metadata and proof, and their text format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

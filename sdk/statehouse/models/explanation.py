@@ -1,7 +1,5 @@
 """Provenance: the commits that led to a key's value, as data and as a printable tree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Versions, blame, heads, labels, forks, cursors and verification results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

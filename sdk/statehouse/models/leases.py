@@ -1,7 +1,5 @@
 """Leases and their fencing tokens."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Read queries and results, snapshots, and points in history."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The request and the record of a single call in a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Salted digests, which let a run compare values that it does not store."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

@@ -4,8 +4,6 @@ That format kept no trace of secrets, and only the type of values such as a Path
 Nothing here is ever stored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

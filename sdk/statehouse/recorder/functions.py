@@ -1,7 +1,5 @@
 """Records tool functions, the clock and random numbers."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import logging

@@ -4,8 +4,6 @@ A replay therefore produces the objects, streams and errors of the installed SDK
 version made the recording. Request headers are never stored, because they contain API keys.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

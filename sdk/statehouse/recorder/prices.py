@@ -1,7 +1,5 @@
 """Computes the cost of calls and runs from the user's price list. No prices are built in."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

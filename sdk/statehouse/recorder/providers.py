@@ -4,8 +4,6 @@ OpenAI, Anthropic and Google differ only in field names. An unknown shape never 
 tokens or no text.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

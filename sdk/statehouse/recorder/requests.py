@@ -1,7 +1,5 @@
 """Delta-encodes requests, because each request in a conversation repeats all earlier messages."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from hashlib import blake2b

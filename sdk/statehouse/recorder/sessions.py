@@ -1,7 +1,5 @@
 """Starts and ends recordings and replays, and tracks which run the current code belongs to."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Collection, Sequence

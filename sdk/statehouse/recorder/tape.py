@@ -1,7 +1,5 @@
 """Matches requests with recorded calls, and describes the difference when none matches."""
 
-from __future__ import annotations
-
 import heapq
 import json
 import re

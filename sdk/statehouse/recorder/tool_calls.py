@@ -5,8 +5,6 @@ Providers send the arguments as an object (Anthropic's `input`, Google's `args`)
 values (Google's `partialArgs`). Other fields stay: a `token` of `logprobs` is not a secret.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

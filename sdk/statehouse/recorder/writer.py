@@ -4,8 +4,6 @@ A caller waits until its response is committed, but for at most WAIT_TIMEOUT_S. 
 application continues, and the rows are buffered in memory until the cluster is available again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

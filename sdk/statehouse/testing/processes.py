@@ -1,7 +1,5 @@
 """Start and track processes that may outlive this one, and reserve ports for them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

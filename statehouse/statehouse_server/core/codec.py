@@ -1,7 +1,5 @@
 """Encodes rows, log entries and events as canonical bytes, and hashes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b, sha256
 from itertools import count

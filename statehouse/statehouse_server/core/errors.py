@@ -3,8 +3,6 @@
 rpc/wire/status_codes.py maps each reason to a gRPC code.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

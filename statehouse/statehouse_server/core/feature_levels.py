@@ -4,8 +4,6 @@ Any change to a result of `apply`, including a limit, must be gated on `Commits.
 docs/decisions/0024.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes agent generations. Removing an agent and reusing its name starts a new one."""
 
-from __future__ import annotations
-
 from struct import Struct as Packed
 from typing import NamedTuple
 

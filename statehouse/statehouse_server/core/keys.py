@@ -5,8 +5,6 @@ name is a prefix of another, and keys sort like names. Numbers are 8 bytes, big 
 subtracted from 2**64-1 where the newest must sort first.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import lru_cache
 from struct import Struct

@@ -3,8 +3,6 @@
 docs/limits.md is generated from this file. Exceeding a limit gives an error that names it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 NAME_BYTES_MAX: Final = 1024

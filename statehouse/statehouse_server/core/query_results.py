@@ -1,7 +1,5 @@
 """The results of reads, other than records and events."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from statehouse_server.core.model import Event, Metadata, ReadRow, Record

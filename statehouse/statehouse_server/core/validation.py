@@ -4,8 +4,6 @@ Each check raises `RequestError`, naming the field and any exceeded limit. The e
 these checks and repeats only `shape_fault`, which covers input that could crash it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The engine's interface to a store: what it reads, and the changes that it returns."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from statehouse_server.core.codec import Head, Latest

@@ -6,8 +6,6 @@ where reclaiming.py aborts it before those files exhaust the reserve. An erasure
 checkpoints that may hold its values, and aborts only those that have stalled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

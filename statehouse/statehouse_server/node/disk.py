@@ -1,7 +1,5 @@
 """Opens a node's files, and decides when disks are too full for writes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -9,8 +9,6 @@ Long reads pin old files, as do backups and followers that are catching up, unle
 only delays confirmation: the steps run in a separate task, and later erasures are still compacted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

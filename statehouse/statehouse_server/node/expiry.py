@@ -4,8 +4,6 @@ The leader only proposes expirations; `core/apply/timers.py` decides. A wrong cl
 delay an expiration, but can never expire a lease that was renewed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -1,7 +1,5 @@
 """Logs problems that need an operator: full disks, clock skew and ineffective settings."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Serves /livez, /readyz and /metrics from a node's in-memory state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from http import HTTPStatus

@@ -5,8 +5,6 @@ a node that is low on space accepts no writes. The node therefore compacts expli
 part of its database has been trimmed, and immediately when free space is below the reserve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

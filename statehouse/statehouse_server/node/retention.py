@@ -5,8 +5,6 @@ events. A pass starts when there are half as many new events as the last one kep
 While a member is low on disk space, passes run every few seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Translates the cluster package's types and errors for the RPC layer, which cannot import them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from statehouse_cluster import interfaces

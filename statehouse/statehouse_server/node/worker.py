@@ -1,7 +1,5 @@
 """The interface between a node and its background workers."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from statehouse_server.core.model import Committed, Submission

@@ -4,8 +4,6 @@ The member's directory is never modified. All work happens in a copy, whose iden
 last, so an incomplete copy cannot be started.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The interface between the RPC services and the node. `node/node.py` implements it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Protocol
 

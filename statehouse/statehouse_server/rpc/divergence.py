@@ -1,7 +1,5 @@
 """Detects when this node's history differs from the one its cluster agreed on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

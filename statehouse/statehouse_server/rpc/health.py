@@ -1,7 +1,5 @@
 """Keeps gRPC's standard health service up to date."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grpc_health.v1 import health, health_pb2

@@ -1,7 +1,5 @@
 """Runs the gRPC server: its limits, its services, health, start and stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

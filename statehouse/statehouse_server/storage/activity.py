@@ -1,7 +1,5 @@
 """Reports which agents and runs were active last, and how many events an agent had over time."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final

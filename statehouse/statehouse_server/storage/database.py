@@ -12,8 +12,6 @@ iterators stop silently on an error, so a raw iterator continues where they stop
 checked. Table handles must be dropped before the database; `release` does that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

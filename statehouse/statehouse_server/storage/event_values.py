@@ -5,8 +5,6 @@ keys, and looking up each one would dominate a replay. In key order most are adj
 read ahead the values of many events in key order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ All of them scan records and events, so they work for forks too and use little m
 yield None periodically, so that other calls can run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice

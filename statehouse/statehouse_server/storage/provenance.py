@@ -1,7 +1,5 @@
 """Finds which version set each field of a value, and which commits led to a commit."""
 
-from __future__ import annotations
-
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec

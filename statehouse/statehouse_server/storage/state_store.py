@@ -5,8 +5,6 @@ and the configuration, so the database knows its own position after a crash. Con
 the Raft thread; `view`, `head` and `position` may be called from any thread.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The read interface to tables, the store's errors, and caches for the engine."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """The agent page: its timeline, its log, and the selected commit with the state at that point."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any, Final

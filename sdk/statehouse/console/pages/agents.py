@@ -1,7 +1,5 @@
 """The start page: agents ordered by their last commit, with recent activity."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import timedelta

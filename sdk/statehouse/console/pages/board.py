@@ -1,7 +1,5 @@
 """The board: a dashboard of pinned keys with sparklines. Its URL holds the whole configuration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

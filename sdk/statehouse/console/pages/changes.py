@@ -4,8 +4,6 @@ GET shows the form. POST performs the change and redirects to the result, or sho
 with the error and the user's input.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

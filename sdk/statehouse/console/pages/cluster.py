@@ -1,7 +1,5 @@
 """The cluster page: node status and verification."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from starlette.responses import Response, StreamingResponse

@@ -1,7 +1,5 @@
 """The compare page: a key-by-key diff of two points or two agents."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

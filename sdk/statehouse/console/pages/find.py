@@ -1,7 +1,5 @@
 """The search box: redirect to the page that matches a query."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from starlette.responses import RedirectResponse, Response

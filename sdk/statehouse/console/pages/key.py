@@ -1,7 +1,5 @@
 """The key page: its value with per-field blame, its provenance, and its versions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The merge page: a preview of the merge, with a choice for each conflict."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

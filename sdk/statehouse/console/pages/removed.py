@@ -1,7 +1,5 @@
 """The list of removed agents, whose history is still stored."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.responses import Response

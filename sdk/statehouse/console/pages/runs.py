@@ -1,7 +1,5 @@
 """The list of runs, and the page of one run with its agents and recorded calls."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

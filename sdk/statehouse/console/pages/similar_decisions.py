@@ -4,8 +4,6 @@ An input is shown in full once, and then only as changes. An input that changes 
 a counter, is uninformative; one that changes rarely may explain an outcome, and is highlighted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The `statehouse-import` command."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

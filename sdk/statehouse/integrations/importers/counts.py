@@ -1,7 +1,5 @@
 """The result of an import."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -1,7 +1,5 @@
 """Reads a consistent snapshot of a SQLite or PostgreSQL database, and never writes to it."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Copies the threads of LangGraph's official savers, and compares each copy with its source."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from itertools import groupby

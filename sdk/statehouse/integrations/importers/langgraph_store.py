@@ -1,7 +1,5 @@
 """Copies the items of LangGraph's official stores for SQLite and PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime

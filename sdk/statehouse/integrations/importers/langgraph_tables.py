@@ -9,8 +9,6 @@ would execute pickles.
   `checkpoint_blobs`. Its shallow saver keeps only the newest checkpoint and the newest blobs.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Copies sessions from the tables of the OpenAI Agents SDK's `SQLiteSession` and its relatives."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Appending to a list appends to its serialized form. The earlier chunks stay the 
 length header changes, and it is stored separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Deletes threads or individual checkpoints, and optionally erases them from history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any

@@ -6,8 +6,6 @@ byte for byte, and then erases all that is older. Every intermediate state reads
 thread may run concurrently, and an interrupted call is safe to retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

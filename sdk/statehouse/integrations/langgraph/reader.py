@@ -1,7 +1,5 @@
 """Finds checkpoints and loads their channel values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -5,8 +5,6 @@ checkpoint's record and the channels that changed. An old checkpoint's values ar
 commit_ts, so nothing is stored twice.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -4,8 +4,6 @@ Items whose namespaces have the same first element are stored in one agent, `sto
 that one user's data can be replayed, forked or erased as a unit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from itertools import chain, islice

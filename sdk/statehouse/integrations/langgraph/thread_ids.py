@@ -1,7 +1,5 @@
 """Rejects thread ids that name another integration's agent: ids often come from user requests."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from statehouse import AsyncStatehouse, InvalidRequestError

@@ -4,8 +4,6 @@ A transcript's record has its length and its fork point. The entries follow it i
 one key per checkpoint, named by the sequence number of the first entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

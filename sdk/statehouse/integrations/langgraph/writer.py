@@ -4,8 +4,6 @@ Data that does not fit is committed first, and the final commit references it. I
 happens, the data is orphaned and the next checkpoint deletes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from secrets import token_hex

@@ -8,8 +8,6 @@ after all existing ones, and every transaction reads the end of that range. The 
 random, so that forks can be merged.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress

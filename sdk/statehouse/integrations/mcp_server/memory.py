@@ -9,8 +9,6 @@ Any other key of the agent, as earlier releases and the SDK write them, is a fac
 Remembering it again moves it to the layout above.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import json

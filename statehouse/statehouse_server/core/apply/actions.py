@@ -4,8 +4,6 @@ Their results depend on the state just before the commit. Each operation sees th
 earlier operations of its transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

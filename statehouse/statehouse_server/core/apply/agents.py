@@ -4,8 +4,6 @@ A fork stores only its own writes. Its other keys read as the parent's at the fo
 key versions and event numbers continue from there.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from statehouse_server.core import generations, limits

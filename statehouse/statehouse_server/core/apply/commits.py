@@ -1,7 +1,5 @@
 """Turns committed transactions into rows, and tracks the state after the last one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from hashlib import sha256

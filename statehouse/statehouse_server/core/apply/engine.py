@@ -6,8 +6,6 @@ submission gets the same `Rejected` on every node. On InvariantViolation (the st
 or CodecError (a row or group cannot be decoded) the node must stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import TypeVar

@@ -8,8 +8,6 @@ A step reads only stored rows, and nothing in its batch reads what it writes: th
 entry with a step as a batch of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks a transaction's preconditions, ownership and causes, and builds the rejections."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from statehouse_server.core import system_records

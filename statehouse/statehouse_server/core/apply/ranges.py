@@ -5,8 +5,6 @@ unless the agent was written. For a fork, its own events suffice: inherited valu
 erasure.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -3,8 +3,6 @@
 Searching both keeps results independent of how groups are batched.
 """
 
-from __future__ import annotations
-
 from statehouse_server.core import codec
 from statehouse_server.core.codec import Latest
 from statehouse_server.core.errors import InvariantViolation

@@ -4,8 +4,6 @@ Values are compared by digest, which needs the salt in the record. If the record
 rest of the request is compared without it.
 """
 
-from __future__ import annotations
-
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.codec import is_erased, record_salt, record_value, value_digest
 from statehouse_server.core.keys import agent_key, terminated

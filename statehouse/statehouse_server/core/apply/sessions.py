@@ -27,8 +27,6 @@ Storage is bounded. Each group's row lists its receipt rows, and all are deleted
 than RECEIPT_WINDOW_US in commit time. Every log entry deletes a few expired groups.
 """
 
-from __future__ import annotations
-
 from statehouse_server.core import codec, limits
 from statehouse_server.core.codec import Receipt, Receipts, Session
 from statehouse_server.core.errors import InvariantViolation, Reason

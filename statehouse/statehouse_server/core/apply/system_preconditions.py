@@ -1,7 +1,5 @@
 """Checks the system records of a transaction against the current state."""
 
-from __future__ import annotations
-
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.commits import Commits

@@ -5,8 +5,6 @@ value must be unchanged and the log entry's timestamp past its TTL; a lease must
 renewed since.
 """
 
-from __future__ import annotations
-
 from struct import Struct as Packed
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ ban/OWNER   revokes earlier certificates     Unix time in seconds
 Access control starts with the first admin. From then on there is always at least one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

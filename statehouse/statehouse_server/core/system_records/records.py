@@ -15,8 +15,6 @@ rule     retention for agent and key prefixes  [versions, duration_us]
 Cursors and rules belong to a namespace. For users, roles and revocations, see access.py.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Lock-free counters behind the metrics. Each has one writer thread and any number of readers."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections import Counter

@@ -4,8 +4,6 @@ Each connection gets one request, of at most 8 KiB and 5 s. At the connection li
 evicted: a probe takes milliseconds, so only stuck clients stay that long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

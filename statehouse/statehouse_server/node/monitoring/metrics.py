@@ -4,8 +4,6 @@ docs/metrics.md is generated from `METRICS`. No metric is labelled by namespace,
 their cardinality is unbounded, and their names may be confidential.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

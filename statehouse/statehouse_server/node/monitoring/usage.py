@@ -1,7 +1,5 @@
 """Measures a node's resource usage."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ A linearizable read is authorized again after its read barrier, so that it canno
 whose revocation was already acknowledged. Open streams are authorized again with each message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Authorizes one client's requests against the current rules, and enforces its quotas."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator

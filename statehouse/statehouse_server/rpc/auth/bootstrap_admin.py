@@ -4,8 +4,6 @@ This gives a new cluster its first admin, and a locked-out cluster a new one: an
 that directory controls the node anyway. Each hash is used only once, even after it is revoked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Redacts the parts of a commit that a reader may not see: it can span other users' agents."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from msgspec import structs

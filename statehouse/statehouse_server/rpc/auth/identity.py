@@ -1,7 +1,5 @@
 """Extracts a client's identity from its certificate and gRPC metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, Final

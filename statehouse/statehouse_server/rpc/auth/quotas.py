@@ -1,7 +1,5 @@
 """Per-user rate limits and watcher limits on one node."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 A method without requirements is open to every authenticated user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Implements statehouse.v2.AccessService, except for ReplayAccess."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from statehouse_proto.v2 import access_pb2, common_pb2

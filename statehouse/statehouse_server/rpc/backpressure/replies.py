@@ -1,7 +1,5 @@
 """Buffers the unsent replies of an Exchange stream, and accounts for their memory."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ clients. A client that circumvents this is disconnected. It is detected by compa
 socket has received with the bytes gRPC has delivered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 gRPC can neither report how much a connection has received, nor close one.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

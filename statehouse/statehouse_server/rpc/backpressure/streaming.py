@@ -1,7 +1,5 @@
 """Turns rows into a stream of messages of bounded size, one turn of the event loop at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Implements statehouse.v2.ClusterService: status and membership."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Reads and encodes events in batches, for replays and watchers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
 

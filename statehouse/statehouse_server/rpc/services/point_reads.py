@@ -1,7 +1,5 @@
 """Serves Get and GetMany from a view."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from statehouse_proto.v2 import common_pb2, state_pb2

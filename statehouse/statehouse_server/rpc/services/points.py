@@ -1,7 +1,5 @@
 """Resolves points in history (a number, a time, a label) to a commit_ts. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Opens a view for each read of a service and streams its rows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Serves Replay: a range of events and then, for a watcher, each new one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace

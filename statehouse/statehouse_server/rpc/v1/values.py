@@ -5,8 +5,6 @@ When reading, a value that a Struct cannot represent exactly is rejected, never 
 an object, its numbers must fit doubles, and its nesting must be within the parsers' limit.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts node and cluster status to messages."""
 
-from __future__ import annotations
-
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server.core.codec import STORE_FORMAT

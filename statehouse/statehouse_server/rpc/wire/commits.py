@@ -3,8 +3,6 @@
 It checks shapes and counts only; `core/validation.py` checks sizes, names and numbers.
 """
 
-from __future__ import annotations
-
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits

@@ -4,8 +4,6 @@ Creating message objects took most of a replay's time. The bytes equal those of 
 `wire/state.py`; a test compares the two. System records are rare, and use message objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

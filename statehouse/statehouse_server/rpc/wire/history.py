@@ -3,8 +3,6 @@
 The `*_bytes` functions give a row's approximate size, by which streams are cut into messages.
 """
 
-from __future__ import annotations
-
 from statehouse_proto.v2 import history_pb2
 
 from statehouse_server.core.model import Record

@@ -1,7 +1,5 @@
 """Truncates long values for readers that want only a preview."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 

@@ -4,8 +4,6 @@ An empty nested message is two bytes on the wire and a hundred when decoded, so 
 exhaust a node's memory.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

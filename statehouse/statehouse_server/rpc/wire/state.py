@@ -3,8 +3,6 @@
 It checks shapes only; `core/validation.py` checks sizes, names and numbers.
 """
 
-from __future__ import annotations
-
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 

@@ -1,7 +1,5 @@
 """Converts failures to gRPC codes and error details, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import grpc

@@ -1,7 +1,5 @@
 """Converts system records, which the protocol calls marks, to and from messages."""
 
-from __future__ import annotations
-
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 

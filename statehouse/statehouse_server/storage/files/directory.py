@@ -10,8 +10,6 @@ install    the new database is moved in as db-(n+1) and opened, current.json nam
            db-n is removed. The next open removes any database left over from a crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -10,8 +10,6 @@ content), length (2 bytes), type (1: full; 2 to 4: first, middle and last fragme
 block's tail that is too short for a header is filled with zeros.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from struct import Struct

@@ -1,7 +1,5 @@
 """Creates and opens the database of a store, and rejects one that has lost data."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

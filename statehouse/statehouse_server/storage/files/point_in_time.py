@@ -8,8 +8,6 @@ Retention kept running after the target point, and kept only what later commits 
 accepted only if every trimmed version was already superseded then, and no fork still read one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Verifies the key indexes, `LATEST` and `LIVE`: an unindexed key would read as never written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from statehouse_server.core import codec

@@ -5,8 +5,6 @@ for a deleted rule. So a rule cannot be forged without the permission to set it.
 a point before a rule that trimmed the remaining history, that rule is recorded again as deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property

@@ -5,8 +5,6 @@ key indexes against those events. From then on the node itself maintains the ind
 compared with its event on every read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ fork point. Erasures that cannot affect the reader are left out: they would disc
 keys that it may not read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final
 

@@ -7,8 +7,6 @@ stores under the selected keys is reported as a possible copy.
 Long scans yield None periodically, so that other calls can run.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Identifies the records that erasures produced: erased values, and their tombstones."""
 
-from __future__ import annotations
-
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.erasures import StoredErasure, done_key, erasures_of
 from statehouse_server.core.keys import (

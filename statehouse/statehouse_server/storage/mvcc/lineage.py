@@ -10,8 +10,6 @@ fork descends from. A read at an earlier point truncates the segments; it never 
 agent that had the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Prefix scan over one table, forward or reverse, from a start key."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from typing import NamedTuple, TypeVar
 

@@ -6,8 +6,6 @@ index of its events. Both steps are bounded, so a result may end early with a `N
 Long scans yield None periodically, so that other calls can run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple, Protocol

@@ -7,8 +7,6 @@ is a `VersionRef`, which locates a version without necessarily reading its value
 Long scans yield None periodically, so that other calls can run.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Lists retention rules and dry-runs a new one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from statehouse_server.core import limits

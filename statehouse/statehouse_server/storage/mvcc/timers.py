@@ -3,8 +3,6 @@
 These rows are updated in place, so they show the current state regardless of a view's commit_ts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from statehouse_server.core.apply.timers import LeaseRow, decode_lease

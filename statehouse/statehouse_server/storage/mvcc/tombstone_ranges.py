@@ -4,8 +4,6 @@ Readers fill this per-node cache. The store reports each key that gains a value 
 see it, so a view never skips a live key.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ still had a value in it, so the later events are searched for deletes. They are 
 so that no delete is missed between the two reads.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from statehouse_server.core import codec, system_records

@@ -1,7 +1,5 @@
 """Distinguishes trimmed history from history that never existed or was lost."""
 
-from __future__ import annotations
-
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
     compacted_range_at,

@@ -4,8 +4,6 @@ Each label or fork writes a pin row for its agent and for each ancestor that its
 Pin rows are never updated: one is valid only while the system record that wrote it is current.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Decides which versions rules, labels, forks, cursors and receipts require to be kept."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 

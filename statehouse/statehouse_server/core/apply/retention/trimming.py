@@ -10,8 +10,6 @@ trimmed versions keeps its record, without the value, as a marker for all of the
 A step reads only stored rows; apply/erasure.py explains why that is enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

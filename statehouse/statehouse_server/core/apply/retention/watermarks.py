@@ -1,7 +1,5 @@
 """Encodes what trimming leaves behind: compacted ranges, watermarks and sweep progress."""
 
-from __future__ import annotations
-
 from struct import Struct as Packed
 from typing import Final, NamedTuple
 
